@@ -1,8 +1,8 @@
 //! Configuration files as users write them, and the result of reading each.
 //!
-//! Each `tests/config/NAME.yaml` is read on a host whose address is 192.0.2.10; `NAME.expected` holds either `accepted`,
-//! the warnings and every field that is not the default, or `refused` and the complaints. A first line `# storage: TYPE`
-//! stands for `--storage=TYPE`. `UPDATE_EXPECTED=1` rewrites the expectations; read the difference before you commit it.
+//! Each `tests/config/NAME.yaml` is read on a host whose address is 192.0.2.10. `NAME.expected` holds either `accepted`, the warnings and
+//! every field that differs from the default, or `refused` and the errors. A first line `# storage: TYPE` stands for `--storage=TYPE`.
+//! `UPDATE_EXPECTED=1` rewrites the `.expected` files: review the diff before you commit them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -27,7 +27,7 @@ fn overrides(text: &[u8]) -> Overrides<'static> {
     Overrides { storage, default_storage: StorageType::Etcd, data_dir: Path::new(DATA_DIR) }
 }
 
-/// Every field as `path: value`.
+/// Flattens the configuration into a map from each field's path to its value.
 fn fields(config: &ClusterConfig) -> BTreeMap<String, String> {
     fn collect(path: String, value: &Value, fields: &mut BTreeMap<String, String>) {
         match value {
@@ -92,7 +92,6 @@ fn files_are_accepted_or_refused_as_expected() {
     assert!(wrong.is_empty(), "{wrong}");
 }
 
-/// A configuration that is written and read again is the same.
 #[test]
 fn accepted_files_survive_a_round_trip() {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/config");
@@ -124,7 +123,7 @@ fn output_of_create_is_the_default() {
     }
 }
 
-/// The layout upstream's `k0s config create` has.
+/// `config/created.yaml` has the layout that upstream's `k0s config create` prints.
 #[test]
 fn create_prints_upstreams_layout() {
     assert_eq!(create(&host(), ShowImages::No), include_str!("config/created.yaml"));
@@ -148,7 +147,7 @@ fn any_value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Replaces the node after the first `countdown` ones, depth first, by `value`. Returns false if there are fewer.
+/// Skips `countdown` nodes, depth first, and replaces the next node with `value`. Returns false if the tree has too few nodes.
 fn replace(node: &mut Value, countdown: &mut usize, value: &Value) -> bool {
     if *countdown == 0 {
         *node = value.clone();
@@ -161,7 +160,6 @@ fn replace(node: &mut Value, countdown: &mut usize, value: &Value) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Anything at any field is either refused, or means what it means after being written and read.
     #[test]
     fn any_value_at_any_field_is_refused_or_survives_a_round_trip(place in 0_usize..150, value in any_value()) {
         let text = create(&host(), ShowImages::Yes);
@@ -175,13 +173,13 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_reading_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), text in "[ a-z:\\[\\]{}&*!|>'\"%@#\n-]{0,200}") {
+    fn parsing_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), text in "[ a-z:\\[\\]{}&*!|>'\"%@#\n-]{0,200}") {
         for input in [&bytes[..], text.as_bytes()] {
             drop(parse(input, &overrides(b""), &host()));
         }
     }
 
-    /// Text keeps its value, however it has to be quoted.
+    /// Any string survives being written as YAML and read again, whatever quoting it needs.
     #[test]
     fn text_survives_being_written(text in any::<String>(), key in ".{1,12}") {
         let mut config = ClusterConfig::default_on(&host());

@@ -1,4 +1,4 @@
-# What k0s 1.2x printed: many fields that were never set, some of them gone today.
+# The output of `k0s config create` in k0s 1.2x. It has many fields that were never set, and some that no longer exist.
 apiVersion: k0s.k0sproject.io/v1beta1
 kind: ClusterConfig
 metadata:

@@ -1,4 +1,4 @@
-# Cilium instead of everything.
+# Cilium replaces both the network provider and kube-proxy.
 spec:
   network:
     provider: custom

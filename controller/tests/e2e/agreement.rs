@@ -1,4 +1,4 @@
-//! The guards of a cluster do not depend on which of its controllers a client asks, or on which of them are running.
+//! A cluster's security settings and checks hold whichever controller a client connects to, and whichever controllers are running.
 
 use std::fs;
 
@@ -16,8 +16,8 @@ use crate::refusals::error_of;
 const HARDENED: &str = "spec: {hardening: cis, api: {sans: [second.example.com]}}";
 
 #[test]
-fn a_weaker_controller_is_refused_or_reported_and_a_stopped_one_keeps_its_names() {
-    if !host::is_possible("a_weaker_controller_is_refused_or_reported_and_a_stopped_one_keeps_its_names") {
+fn a_weaker_controller_is_refused_or_reported_and_api_names_stay_reserved() {
+    if !host::is_possible("a_weaker_controller_is_refused_or_reported_and_api_names_stay_reserved") {
         return;
     }
     let network = Network::new(3);
@@ -38,7 +38,7 @@ fn a_weaker_controller_is_refused_or_reported_and_a_stopped_one_keeps_its_names(
     );
 
     fs::write(second.config(), HARDENED).unwrap();
-    // A witness has no API server, so it needs none of the settings.
+    // A witness has no API server, so it can join without the hardening settings.
     witness.arguments.push("--witness".to_owned());
     for machine in [&mut second, &mut witness] {
         machine.arguments.push(token.clone());
@@ -46,7 +46,7 @@ fn a_weaker_controller_is_refused_or_reported_and_a_stopped_one_keeps_its_names(
         machine.wait_until_up();
     }
 
-    // Now the only running controller leads, and is not hardened.
+    // Restart only the first controller, without hardening, so that it becomes the leader.
     for machine in [&mut first, &mut second] {
         machine.k0s(&["stop"]);
         machine.wait_until_ended();
@@ -90,7 +90,7 @@ fn a_lost_ca_key_and_a_ca_of_its_own_are_reported(first: &mut Cluster, second: &
     fs::remove_file(pki.join("ca.crt")).unwrap();
     first.start();
     first.wait_until_up();
-    // Either controller may lead now, and the other one reports the difference.
+    // Either controller may be the leader now, and the other one reports that its CA differs.
     let reports = |machine: &Cluster| machine.log().contains("is not the CA of the leading controller");
     until("a report of the other CA", || (reports(first) || reports(second)).then_some(()));
 }

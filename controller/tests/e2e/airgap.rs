@@ -1,4 +1,4 @@
-//! `k0s airgap`: images come out of a registry as an archive.
+//! `k0s airgap` pulls images from a registry into an archive.
 
 use serde_json::json;
 use std::fs;
@@ -37,7 +37,7 @@ fn images_of_a_registry_are_bundled() {
 }
 
 #[test]
-fn registries_get_the_stored_login_and_a_pinned_image_all_its_names() {
+fn the_stored_login_is_used_and_a_pinned_image_keeps_tag_and_digest() {
     let dir = tempfile::tempdir().unwrap();
     let manifest = digest(&Image::new("private").manifest);
     for login in [Login::Basic, Login::Token] {
@@ -46,7 +46,7 @@ fn registries_get_the_stored_login_and_a_pinned_image_all_its_names() {
             fs::write(dir.path().join("config.json"), config.to_string()).unwrap();
             let mut command = Command::new(k0s());
             command.args(["airgap", "bundle-artifacts", "--insecure-registries=plain-http", "--bin-dir"]);
-            // A link, so that a k0s that replaces its output harms nothing.
+            // Write through a symlink, so that a k0s that wrongly replaces its output file cannot replace `/dev/stdout`.
             command.arg(bin_dir()).arg("-o").arg(dir.path().join("link"));
             command.arg(format!("{registry}/test/image:1@{manifest}"));
             command.env("DOCKER_CONFIG", dir.path()).output().unwrap()
@@ -75,11 +75,11 @@ const CREDENTIALS: &str = "bWU6c2VjcmV0";
 enum Login {
     None,
     Basic,
-    /// The credentials buy a token at `/token`.
+    /// The client exchanges its credentials for a token at `/token`.
     Token,
 }
 
-/// A registry with one image, `test/image:1`. Returns its address. It ends with the test's process.
+/// Starts a registry that serves one image, `test/image:1`, until the test process exits. Returns its address.
 fn start_registry(image: Image, login: Login) -> String {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -89,7 +89,6 @@ fn start_registry(image: Image, login: Login) -> String {
     address
 }
 
-/// Answers one request.
 fn answer(mut client: &TcpStream, image: &Image, login: Login) {
     let mut lines = BufReader::new(client).lines().map_while(Result::ok);
     let request = lines.next().unwrap_or_default();
@@ -131,7 +130,7 @@ fn answer(mut client: &TcpStream, image: &Image, login: Login) {
         None => "404 Not Found\r\nContent-Length: 0".to_owned(),
     };
     let body = found.filter(|_| method == "GET").map(|(_, content)| content.as_slice()).unwrap_or_default();
-    // The client may have what it needs before everything is sent.
+    // The client may close the connection before it has read the whole response.
     client
         .write_all(&[format!("HTTP/1.1 {head}\r\nConnection: close\r\n\r\n").as_bytes(), body].concat())
         .ok();

@@ -1,4 +1,4 @@
-//! A backup of a running cluster becomes a cluster on another host, and then replaces that cluster.
+//! Restores the backup of a running cluster on another host, and then restores it again over that cluster with `--replace`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,12 +11,12 @@ use testkit::wait::until;
 
 use crate::refusals::error_of;
 
-/// Gives the commands after it another host name.
+/// A command prefix that runs the rest of the command line under another host name.
 const ELSEWHERE: [&str; 5] = ["unshare", "--uts", "sh", "-c", "hostname elsewhere; exec \"$0\" \"$@\""];
 
 pub struct Backup {
     archive: PathBuf,
-    /// The object that it has.
+    /// A ConfigMap that the archive contains.
     saved: Value,
     /// Revision that the cluster reached after the backup.
     revision: u64,
@@ -64,7 +64,7 @@ impl Backup {
         let left = fs::read_dir(cluster.data_dir()).unwrap().map(|entry| entry.unwrap().file_name());
         assert_eq!(left.collect::<Vec<_>>(), ["run"]);
 
-        // As a restore leaves it that was killed between its last steps.
+        // Simulate a restore that was killed between its last steps.
         fs::create_dir_all(cluster.data_dir().join("restoring/db")).unwrap();
         fs::create_dir_all(cluster.data_dir().join("pki")).unwrap();
         fs::write(cluster.data_dir().join("pki/ca.key"), "of another archive").unwrap();
@@ -78,7 +78,7 @@ impl Backup {
         cluster.wait_until_up();
         assert_eq!(cluster.kubectl_json(&["get", "configmap", "saved"]), saved);
         assert!(!cluster.try_kubectl(&["get", "configmap", "later"]).status.success());
-        // No client may take new changes for those that it knows from the old cluster.
+        // Revisions must continue above those of the old cluster, or clients would mistake new changes for ones that they have seen.
         cluster.kubectl(&["create", "configmap", "new"]);
         assert!(revision(&cluster.kubectl_json(&["get", "configmap", "new"])) > last);
         let replace = |cluster: &Cluster| {

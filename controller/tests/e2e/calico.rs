@@ -7,7 +7,7 @@ use testkit::node::Cluster;
 use testkit::wait::until;
 
 const POOLS: &str = "ippools.crd.projectcalico.org";
-/// A definition that upstream's stack may have and ours does not.
+/// A CRD that upstream's Calico stack may contain, and that ours does not.
 const OTHER: &str = "others.crd.projectcalico.org";
 
 #[test]
@@ -39,7 +39,7 @@ fn calico_follows_its_settings_and_keeps_definitions_and_provider() {
     bird_gets_its_settings_with_dual_stack(&cluster);
     assert_eq!(cluster.kubectl_json(&["get", "crd", POOLS, OTHER]), existing);
 
-    // The file of a controller cannot change the provider either.
+    // Without dynamic configuration, a controller's `k0s.yaml` cannot change the provider either.
     cluster.signal("TERM");
     cluster.wait_until_ended();
     cluster.arguments.remove(0);
@@ -53,7 +53,7 @@ fn calico_follows_its_settings_and_keeps_definitions_and_provider() {
     assert_eq!(cluster.kubectl_json(&["get", "crd", POOLS, OTHER]), existing);
 }
 
-/// Returns the definitions as the API has them. Only one has its file on this controller.
+/// Installs two CRDs as upstream k0s would, and returns them as the API serves them. Only one keeps its manifest file on this controller.
 fn install_definitions_as_upstream(cluster: &Cluster) -> Value {
     let definition = |name: &str, kind: &str| {
         let schema = json!({"openAPIV3Schema": {"type": "object", "description": "of upstream"}});
@@ -81,11 +81,11 @@ fn install_definitions_as_upstream(cluster: &Cluster) -> Value {
     cluster.kubectl_json(&["get", "crd", POOLS, OTHER])
 }
 
-/// The DaemonSet becomes one of upstream, with the same settings in another template. Then k0s starts.
+/// Gives the DaemonSet the same settings in another pod template, as upstream would write it. A restart of k0s must keep that template.
 fn pods_of_upstream_stay(cluster: &mut Cluster) {
     const MANIFEST: &str = "k0s.k0sproject.io/last-applied-configuration";
     change(cluster, json!({"network": {"provider": "calico"}}));
-    // The refused changes have removed `network.calico`, which takes effect now.
+    // The refused changes also removed `network.calico`. That removal takes effect now.
     until("the default settings", || {
         (workload(cluster, "daemonset/calico-node")["metadata"]["generation"] == 2).then_some(())
     });
@@ -121,14 +121,14 @@ fn workload(cluster: &Cluster, name: &str) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
-/// Variables of a container as `NAME=value`.
+/// Returns the environment variables of a container as `NAME=value`.
 fn variables(container: &Value) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let all = container["env"].as_array().into_iter().flatten();
     all.map(|variable| format!("{}={}", text(&variable["name"]), text(&variable["value"]))).collect()
 }
 
-/// Waits for the first of the variables, checks the others, and returns the pod and the settings of its CNI plugin.
+/// Waits until calico-node has the first expected variable, and checks the others. Returns its pod spec and its CNI plugin's settings.
 fn node_with(cluster: &Cluster, expected: &[&str]) -> (Value, Value) {
     let pod = until(expected[0], || {
         let pod = workload(cluster, "daemonset/calico-node")["spec"]["template"]["spec"].clone();

@@ -1,11 +1,11 @@
-//! Faults whose cause the status and the check must name, as steps for the clusters of `pods`. Each step repairs its fault.
+//! Faults whose cause `k0s status` and `k0s check` must report. The tests in `pods` call these steps, and each step repairs its fault.
 
 use testkit::node::Cluster;
 use testkit::wait::until;
 
 use crate::check::outcomes;
 
-/// A DNS server on the node that has an address for every name below `wild.test`, and knows no other name.
+/// A DNS server that resolves every name below `wild.test`, and no other name. It runs on the node.
 const WILDCARD_SERVER: &str = r#"
 import socket, sys
 server = socket.socket(type=socket.SOCK_DGRAM)
@@ -18,7 +18,7 @@ while True:
     header = query[:2] + bytes([129, 128 if is_wild else 131, 0, 1, 0, len(records), 0, 0, 0, 0])
     server.sendto(header + query[12:end + 5] + b"".join(records), client)
 "#;
-/// Takes kube-router's port for metrics as soon as it is free.
+/// Listens on kube-router's metrics port as soon as that port is free.
 const PORT_THIEF: &str = r#"
 import signal, socket, time
 while True:
@@ -29,7 +29,7 @@ while True:
         time.sleep(0.05)
 "#;
 
-/// Returns the pid of the program.
+/// Starts a Python program in the background on the cluster's host, and returns its pid.
 fn start_python(cluster: &Cluster, program: &str) -> String {
     let host = cluster.host();
     host.run(&format!("python3 -c '{program}' {} >/dev/null 2>&1 & echo $!", host.address)).trim().to_owned()
@@ -94,7 +94,7 @@ pub fn the_process_on_a_port_of_a_system_pod_is_named(cluster: &Cluster) {
     status_without(cluster, "is in use");
 }
 
-/// The cluster has two pods that run `httpd`.
+/// Expects a cluster with two pods that run `httpd`.
 pub fn a_damaged_database_of_containerd_is_set_aside(cluster: &mut Cluster) {
     let servers = |cluster: &Cluster| {
         cluster.host().run("pgrep -x httpd -P $(pgrep -d, -f '^[^ ]*containerd-shim') || :")

@@ -1,4 +1,4 @@
-//! Certificates while the cluster runs: renewed before they expire, and beside one of the user.
+//! A running cluster renews its certificates before they expire, and also serves a certificate that the user supplies.
 
 use std::fs;
 use std::io::{self, Write};
@@ -9,10 +9,10 @@ use rcgen::{CertifiedKey, generate_simple_self_signed};
 use testkit::node::Cluster;
 use testkit::wait::until;
 
-/// Lifetime of the certificates, which are renewed when a third of it is left. As long as a start may take.
+/// Lifetime of the certificates, which are renewed when a third of it is left. It must be long enough for a slow start.
 const LIFETIME: Duration = Duration::from_secs(90);
 
-/// The console is a full pipe that is never read. Everything works although no log line can be written.
+/// The console is a full pipe that is never read. k0s must keep working although it cannot write a log line there.
 #[test]
 fn a_cluster_outlives_its_certificates_and_needs_no_console() {
     let mut cluster = Cluster::new();
@@ -43,7 +43,7 @@ fn a_cluster_outlives_its_certificates_and_needs_no_console() {
         pids(&cluster).filter(|now| now[1] != before[1] && now[2] != before[2])
     });
     until("the first certificates to expire", || (started.elapsed() > LIFETIME).then_some(()));
-    // It reloads its certificates by itself.
+    // kube-apiserver reloads its certificates without a restart.
     assert_eq!(after[0], before[0]);
     assert!(cluster.kubectl(&["get", "namespaces"]).contains("kube-system"));
 

@@ -1,4 +1,4 @@
-//! A controller follows a channel without an operator, and the checks before an upgrade foresee what the upgrade would do.
+//! A controller follows an update channel unattended, and the checks before an upgrade predict what the upgrade would do.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -27,7 +27,7 @@ fn a_channel_retries_keeps_its_window_and_cleans_up_after_a_failure() {
     let name = format!("k0s-{BAD}-{}", architecture());
     let bundle = name.replacen("k0s", "k0s-airgap-bundle", 1);
     let images = cluster.data_dir().join("images");
-    // With these, the machine counts as a node that has its images from bundles.
+    // These files make k0s treat the machine as a node that gets its images from bundles.
     fs::create_dir_all(cluster.data_dir().join("containerd")).unwrap();
     fs::create_dir_all(&images).unwrap();
     fs::write(images.join("own.tar"), "").unwrap();
@@ -46,7 +46,7 @@ fn a_channel_retries_keeps_its_window_and_cleans_up_after_a_failure() {
     until_the_plan_says(&cluster, WAITS);
     assert!(!cluster.log().contains("restarting to try"));
 
-    // The Plan fails before the trial, whose own rollback would remove the bundle.
+    // Fail the Plan before the trial begins, because the rollback of a trial would remove the bundle anyway.
     for (name, label) in [("k0s-check-1", "k0s-check-1"), ("k0s-pull-1", "pull")] {
         make_pod(
             &cluster,
@@ -72,7 +72,7 @@ fn a_channel_retries_keeps_its_window_and_cleans_up_after_a_failure() {
 #[test]
 fn a_late_worker_is_drained_only_inside_the_window_and_its_lost_pods_are_named() {
     const LOST: &str = "no controller recreates them: default/bare on a";
-    // A drain waits for DaemonSets of the network that are newer than the Plan, and here they would never get their pods.
+    // A drain waits for network DaemonSets that are newer than the Plan. Disable them, because their pods could never start here.
     let cluster = started(&["--disable-components=kube-proxy,network-provider"]);
     make_nodes(&cluster);
     let owner =
@@ -96,7 +96,7 @@ fn a_late_worker_is_drained_only_inside_the_window_and_its_lost_pods_are_named()
     let is_cordoned = || cluster.kubectl_json(&["get", "node/a"])["spec"]["unschedulable"] == true;
     assert!(!is_cordoned());
 
-    // Two budgets for one pod end the dry run before it waits for test pods, which cannot start here.
+    // Two disruption budgets for one pod make the dry run fail before it waits for test pods, which cannot start here.
     cluster.kubectl(&[
         "patch",
         "pod/owned",
@@ -132,7 +132,7 @@ fn a_setting_that_the_emulated_release_lacks_is_refused_before_the_upgrade() {
     cluster.run_api_alone();
     cluster.use_storage_of_config("etcd");
     cluster.install_copy();
-    // This kube-apiserver accepts one flag only without emulation, as the real one does with a new feature gate.
+    // This kube-apiserver refuses one flag when it emulates an older version, as the real one refuses a new feature gate.
     let programs = cluster.dir().join("bin");
     let server = programs.join("kube-apiserver");
     let refusal =
@@ -166,7 +166,7 @@ fn a_setting_that_the_emulated_release_lacks_is_refused_before_the_upgrade() {
     give("min-request-timeout: '900'");
     let is_refusal =
         |said: &str| said.contains("too new") && said.contains(&format!("emulate Kubernetes 1.{previous}"));
-    // Only the running controller's `--bin-dir` leads to that kube-apiserver.
+    // The command can find that kube-apiserver only through the running controller's `--bin-dir`.
     let said = error_of(cluster.command(&["upgrade", "--dry-run", k0s().to_str().unwrap()]));
     assert!(is_refusal(&said), "{said}");
     cluster.signal("TERM");
@@ -190,7 +190,7 @@ fn started(arguments: &[&str]) -> Cluster {
     cluster
 }
 
-/// Nodes that are off. Pods can move from `a` only to `z`, which comes after more than a page of other nodes.
+/// Creates Nodes that are powered off. Pods can move from `a` only to `z`, which is not on the first page of the list of Nodes.
 fn make_nodes(cluster: &Cluster) {
     let reserved =
         (0..50).map(|number| (format!("b-{number}"), json!([{"key": "gpu", "effect": "NoSchedule"}])));
@@ -211,7 +211,7 @@ fn make_pod(cluster: &Cluster, metadata: Value) {
     apply(cluster, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}));
 }
 
-/// The window begins at every midnight, and has this length.
+/// Applies an UpdateConfig whose maintenance window opens at every midnight and lasts for `length`.
 fn follow_channel(cluster: &Cluster, length: &str, commands: &[Value]) {
     let spec = json!({
         "updateServer": format!("file://{}", cluster.dir().display()),
@@ -239,7 +239,7 @@ fn signal_of(cluster: &Cluster, machine: &str) -> Option<Value> {
         .ok()
 }
 
-/// Reports a phase in the name of a machine, once the leader has signalled it.
+/// Waits until the leader has signalled a machine, and then reports `phase` on behalf of that machine.
 fn report(cluster: &Cluster, machine: &str, phase: &str) {
     let mut signal = until("the signal", || signal_of(cluster, machine));
     signal["status"] = json!({"status": phase});

@@ -1,4 +1,4 @@
-//! Helm charts of the configuration and of Chart objects, from a repository with a login, a registry and a file.
+//! Installs Helm charts from `k0s.yaml` and from Chart objects. They come from a repository with a login, an OCI registry and a file.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -14,10 +14,10 @@ use testkit::programs::upstream;
 use testkit::wait::until;
 
 const PASSWORD: &str = "hunter2";
-/// `me:hunter2`
+/// `me:hunter2` as the value of an `Authorization` header.
 pub const LOGIN: &str = "Basic bWU6aHVudGVyMg==";
 
-/// `hangs` makes a hook that never ends, and `broken` an object that the API refuses.
+/// The value `hangs` adds a hook that never finishes, and `broken` adds an object that the API server refuses.
 const APP: &str = r#"
 apiVersion: v1
 kind: ConfigMap
@@ -67,7 +67,7 @@ pub fn package(dir: &Path, name: &str, version: &str, (file, text): (&str, &str)
     helm(dir, &["package", name]);
 }
 
-/// Puts version 1.0.0 of `app` where a registry has it.
+/// Stores version 1.0.0 of `app` below `dir`, at the paths that an OCI registry serves.
 fn push(dir: &Path) {
     let store = |kind: &str, media_type: &str, content: &[u8]| {
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(content)));
@@ -87,7 +87,7 @@ fn push(dir: &Path) {
     fs::write(dir.join("v2/app/manifests/1.0.0"), manifest).unwrap();
 }
 
-/// Serves the files of `dir` to those who log in, until the test ends.
+/// Serves the files in `dir` to clients that send [`LOGIN`], until the test ends.
 pub fn serve(host: &str, dir: PathBuf) -> SocketAddr {
     let listener = TcpListener::bind((host, 0)).unwrap();
     let address = listener.local_addr().unwrap();
@@ -124,7 +124,7 @@ pub fn text_of(cluster: &Cluster, release: &str) -> String {
     String::from_utf8(found.stdout).unwrap()
 }
 
-/// Waits until the object says that its release is deployed, with this text.
+/// Waits until the Chart object reports its release as deployed and the release's ConfigMap has `text`. Returns the Chart's status.
 pub fn deployed(cluster: &Cluster, object: &str, release: &str, text: &str) -> Value {
     until(&format!("the release {release} to have {text:?}"), || {
         let is_there = text_of(cluster, release) == text;
@@ -158,7 +158,7 @@ fn a_wrong_object_takes_no_release_with_it(cluster: &Cluster, release: &str) {
     assert_ne!(text_of(cluster, release), "");
 }
 
-/// The pod finds no node. The hook counts only for an installation.
+/// The Deployment's pod cannot be scheduled. The hook runs only after an installation, not after an upgrade.
 const SLOW: &str = "
 apiVersion: v1
 kind: ConfigMap
@@ -218,7 +218,7 @@ fn a_first_installation_names_its_pod_and_is_repeated_over_its_objects(cluster: 
     assert_eq!(once(), secret);
 }
 
-/// Its deadline lets it fail without a node.
+/// A Job whose deadline makes it fail although there is no node to run it.
 const JOB: &str = "
 apiVersion: batch/v1
 kind: Job
@@ -282,7 +282,7 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     cluster.start();
     cluster.wait_until_up();
 
-    // There is no node yet. Without the order, `app` would fail once for want of the definition.
+    // There is no node yet. Without `order`, `app` would fail once because its CRD is missing.
     let status = deployed(&cluster, "k0s-addon-chart-app", "app", "1.0.0 $(one)");
     assert_eq!((&status["revision"], &status["version"]), (&json!(1), &json!("1.0.0")), "{status}");
     for problem in ["chart k0s-addon-chart-app:", "Helm charts:"] {
@@ -317,7 +317,7 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     helm(cluster.data_dir(), &install);
     a_wrong_object_takes_no_release_with_it(&cluster, "manual");
 
-    // k0s is killed during an upgrade. Another controller has the chart that this one's file loses.
+    // Kill k0s during an upgrade. It restarts without `app` in its `k0s.yaml`, but another controller's lease still lists that chart.
     change(&cluster, "own", json!({"values": "{text: four, hangs: true}"}));
     let hangs = |cluster: &Cluster| {
         until("the upgrade to be in flight", || (text_of(cluster, "own") == "2.0.0 four").then_some(()))
@@ -343,7 +343,7 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     assert_eq!(deployed(&cluster, "k0s-addon-chart-app", "app", "1.0.0 $(one)"), status);
     cluster.kubectl(&["-n", "kube-node-lease", "delete", "lease", "k0s-ctrl-other"]);
 
-    // As upstream k0s leaves an object.
+    // Remove our annotation, so that the Chart looks like one that upstream k0s has deployed.
     let before = chart(&cluster, "own")["status"].take();
     cluster.kubectl(&["-n", "kube-system", "annotate", "chart", "own", "helm.k0sproject.io/deployed-"]);
     assert_eq!(deployed(&cluster, "own", "own", "2.0.0 two"), before);

@@ -1,4 +1,4 @@
-//! `k0s check` on the clusters of other tests. `long::breakages` has the faults.
+//! Runs `k0s check` on the clusters of other tests. `long::breakages` tests it against faults.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 use testkit::node::Cluster;
 use testkit::wait::until;
 
-/// The outcomes of one check that have this result.
+/// Runs `k0s check` once, and returns the outcomes whose result is one of `results`.
 pub fn outcomes(cluster: &Cluster, arguments: &[&str], results: &[&str]) -> Vec<Value> {
     let output = cluster.command(&["check", "-o", "json"]).args(arguments).output().unwrap();
     let summary: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
@@ -16,7 +16,7 @@ pub fn outcomes(cluster: &Cluster, arguments: &[&str], results: &[&str]) -> Vec<
     all.iter().filter(|outcome| results.iter().any(|result| outcome["result"] == *result)).cloned().collect()
 }
 
-/// Returns the probes that were skipped.
+/// Asserts that `k0s check` passes, and returns the probes that it skipped.
 pub fn passes(cluster: &Cluster) -> BTreeSet<String> {
     let others = outcomes(cluster, &["--timeout=5m"], &["failed", "skipped"]);
     assert!(others.iter().all(|outcome| outcome["result"] == "skipped"), "{others:#?}");

@@ -1,4 +1,4 @@
-//! Several controllers: they join by token, survive the loss of the leader and of all power, are restarted and replaced, and leave.
+//! High availability: controllers join by token, survive the loss of the leader and a power cut, are restarted and replaced, and leave.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,27 +18,27 @@ use testkit::{disk, effort};
 
 use crate::refusals::error_of;
 
-/// Longest time without a successful write in an accident. Usually it is a fraction of a second; a machine for tests does other things,
-/// too.
+/// The longest allowed time without a successful write during an accident (a kill, a restart, a network cut and so on). The usual gap is a
+/// fraction of a second, but the test machine may be busy.
 const GAP_MAX: Duration = Duration::from_secs(10);
 
-/// Longest median of the times without a successful write after a leader was killed.
+/// The limit for the median time without a successful write after the leader was killed.
 const MEDIAN_GAP_MAX: Duration = Duration::from_secs(2);
 
 /// Pause of a client whose write has failed.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
-/// Pause after a successful write, unless the gaps are measured. Without it the writes take the cores from the controllers that start.
+/// Pause after a successful write, unless the gaps are measured. Without it, the writer takes the CPU from starting controllers.
 const WRITE_PAUSE: Duration = Duration::from_millis(25);
 
-/// Writes that must succeed after an accident, and the time limit for each.
+/// The number of writes that must succeed after an accident. [`WRITE_MAX`] is the time limit for each of them.
 const WRITES_AFTER: usize = 50;
 const WRITE_MAX: Duration = Duration::from_secs(180);
 
-/// Machines of the test. The last two join for a while, in `make test-long`.
+/// The number of machines. The last two join only in `make test-long`, and leave again.
 const MACHINES: usize = 5;
 
-/// Numbers of the accidents that are no loss of a leader.
+/// Each accident has a number, which goes into the names of its writes. Kills of the leader count from 0, and these are the others.
 const CUT_OFF: usize = 1000;
 const NO_POWER: usize = 2000;
 const GROWN: usize = 3000;
@@ -58,7 +58,7 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     machines.values_mut().for_each(Cluster::use_own_disk);
     machines.values_mut().for_each(Cluster::run_api_alone_unless_long);
     start(&mut machines, 1);
-    // Certificates and other files of the first start must be synced by the time the cluster is up.
+    // The certificates and other files of the first start must be synced to disk by the time the cluster is up.
     let first = machines.get_mut(&1).unwrap();
     first.wait_until_up();
     first.lose_power();
@@ -113,8 +113,8 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
             .then_some(())
     });
 
-    // Another controller removes the lost machine. Its replacement is killed before its first request, then with another empty disk
-    // after it was added as a learner, and tries again with that disk.
+    // Another controller removes the lost machine. Its replacement is killed twice, each time after starting on an empty disk: before its
+    // first request, and after it was added as a learner. The third start keeps the disk of the second.
     machines[&survivor].k0s(&["etcd", "leave", "--peer-address", &address(lost)]);
     assert_eq!(members(&machines[&survivor]).len(), 2);
     let token = machines[&survivor].k0s(&["token", "create", "--role=controller"]);
@@ -122,7 +122,7 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
         [(lost, "joining the cluster of"), (survivor, "added a controller to the datastore")]
     {
         fs::remove_dir_all(machines[&lost].data_dir()).unwrap();
-        // Each start of the joining machine has a new log.
+        // Each start of the joining machine begins a new log, but the survivor's log has earlier lines that must be skipped.
         let earlier = if logged_by == lost { 0 } else { machines[&logged_by].log().len() };
         join(&mut machines, lost, &token);
         until(line, || machines[&logged_by].log()[earlier..].contains(line).then_some(()));
@@ -140,7 +140,8 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     let error = error_of(machines[&leaves].controller(&[]));
     assert!(error.contains("this controller has left its cluster"), "{error}");
 
-    // Of two the second is lost, and with it the majority. It joins with the configuration that the first one needs afterwards.
+    // A cluster of two loses its second controller, and thus its majority. The first recovers with `force-new-cluster`. The second already
+    // has that setting when it joins, and must join all the same.
     let forcing = "{type: etcd, etcd: {extraArgs: {force-new-cluster: 'true'}}}";
     machines.get_mut(&dies).unwrap().set_storage(forcing);
     fs::remove_dir_all(machines[&dies].data_dir()).unwrap();
@@ -163,7 +164,7 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     machines[&stays].kubectl(&["create", "configmap", "alone"]);
 }
 
-/// Returns a revision at which the ConfigMap `mistake` existed.
+/// Creates and deletes the ConfigMap `mistake`, and returns a revision at which it existed.
 fn delete_a_config_map(cluster: &Cluster) -> String {
     let revision =
         cluster.kubectl(&["create", "configmap", "mistake", "-o", "jsonpath={.metadata.resourceVersion}"]);
@@ -192,7 +193,7 @@ pub fn join(machines: &mut BTreeMap<usize, Cluster>, machine: usize, token: &str
     cluster.start();
 }
 
-/// None of these starts founds a cluster.
+/// A start with a wrong token must not create a new cluster either.
 fn wrong_tokens_are_refused(first: &Cluster, joining: &Cluster) {
     let refused = |token: &str| error_of(joining.controller(&[token.trim()]));
     let worker = first.k0s(&["token", "create"]);
@@ -226,7 +227,7 @@ pub fn until_healthy(cluster: &Cluster) {
     });
 }
 
-/// Name -> peer URL.
+/// Returns the peer URL of each member, by name.
 fn members(cluster: &Cluster) -> BTreeMap<String, String> {
     let list: Value = serde_json::from_str(&cluster.k0s(&["etcd", "member-list"])).unwrap();
     serde_json::from_value(list["members"].clone()).unwrap()
@@ -243,7 +244,7 @@ fn status_and_table_show_the_member(cluster: &Cluster, machine: usize) {
     assert_eq!(rows.iter().filter(|row| row[3] == "leader").count(), 1, "{table}");
 }
 
-/// The machine whose member leads.
+/// Returns the number of the machine that is the raft leader.
 pub fn leader(cluster: &Cluster) -> usize {
     let list = cluster.k0s(&["etcd", "member-list", "-o", "yaml"]);
     let list: Value = serde_saphyr::from_str(&list).unwrap();
@@ -251,7 +252,7 @@ pub fn leader(cluster: &Cluster) -> usize {
     (1..=MACHINES).find(|machine| leader["name"] == host_name(*machine)).unwrap()
 }
 
-/// The others go on while the leader is cut off, and it has what they have written as soon as it is back.
+/// The other members keep accepting writes while the leader is cut off, and the old leader has those writes after it reconnects.
 fn a_leader_without_the_others_acknowledges_nothing(
     network: &Network,
     machines: &mut BTreeMap<usize, Cluster>,
@@ -295,7 +296,7 @@ fn controllers_restart_one_after_the_other(network: &Network, machines: &mut BTr
     restarted.into_iter().for_each(restart);
 }
 
-/// Two machines join at once, under load: one of them waits for the other.
+/// Two machines join at the same time, under load, so one of them has to wait for the other.
 fn they_join(network: &Network, machines: &mut BTreeMap<usize, Cluster>, joining: RangeInclusive<usize>) {
     let token = machines[&1].k0s(&["token", "create", "--role=controller"]);
     let gap = no_acknowledged_write_is_lost(network, machines, 1, GROWN + joining.start(), |machines| {
@@ -340,7 +341,7 @@ fn the_power_fails_everywhere(network: &Network, machines: &mut BTreeMap<usize, 
     });
 }
 
-/// The others go on, and it has their writes when it is back.
+/// The other members keep accepting writes, and the old leader has those writes after its restart.
 fn the_leader_loses_power(network: &Network, machines: &mut BTreeMap<usize, Cluster>) {
     let leader = leader(&machines[&1]);
     no_acknowledged_write_is_lost(network, machines, leader % 3 + 1, ONE_WITHOUT_POWER, |machines| {
@@ -353,7 +354,7 @@ fn the_leader_loses_power(network: &Network, machines: &mut BTreeMap<usize, Clus
     assert_eq!(list(leader), list(leader % 3 + 1));
 }
 
-/// Kills the leader once, or as often as `cargo xtask failovers` says. Returns the machine that was killed last.
+/// Kills the leader once, or `K0S_TEST_FAILOVERS` times for `cargo xtask failovers`. Returns the machine that was killed last.
 fn leaders_are_killed(network: &Network, machines: &mut BTreeMap<usize, Cluster>) -> usize {
     let rounds = std::env::var("K0S_TEST_FAILOVERS").map_or(1, |rounds| rounds.parse().unwrap());
     let (mut gaps, mut killed) = (Vec::new(), None);
@@ -378,8 +379,8 @@ fn leaders_are_killed(network: &Network, machines: &mut BTreeMap<usize, Cluster>
     killed.expect("there is at least one round")
 }
 
-/// Writes go on through a survivor's kube-apiserver during an accident on another machine. Returns the longest time without a
-/// successful write.
+/// Checks that writes through a survivor's kube-apiserver continue during an accident on another machine.
+/// Returns the longest time without a successful write.
 pub fn no_acknowledged_write_is_lost(
     network: &Network,
     machines: &mut BTreeMap<usize, Cluster>,
@@ -392,8 +393,8 @@ pub fn no_acknowledged_write_is_lost(
     gap
 }
 
-/// Writes through a machine's kube-apiserver before, during and after an accident, and finds everything that was acknowledged. Returns
-/// the longest time without a successful write. Every accident has a number of its own.
+/// Writes through a machine's kube-apiserver before, during and after an accident, and checks that every acknowledged write exists. Returns
+/// the longest time without a successful write. `round` must be unique, because it goes into the names of the objects.
 fn written_through(
     network: &Network,
     machines: &mut BTreeMap<usize, Cluster>,
@@ -411,9 +412,9 @@ fn written_through(
             runtime.block_on(write_until(&stop, &kubeconfig, round, begun))
         });
         writes.recv().unwrap();
-        // The scope waits for the writer, so a panic must stop it, too.
+        // The scope waits for the writer, so the writer must be stopped even if the accident panics.
         let is_over = catch_unwind(AssertUnwindSafe(|| accident(machines))).is_ok();
-        // Further writes after the accident: the first of them ends the gap.
+        // Count only the writes after the accident. The first of them ends the gap.
         writes.try_iter().for_each(drop);
         let go_on = is_over && (0..WRITES_AFTER).all(|_| writes.recv_timeout(WRITE_MAX).is_ok());
         stop.store(true, Ordering::Relaxed);
@@ -428,7 +429,7 @@ fn written_through(
     gap
 }
 
-/// Creates objects one after the other. Returns the names of those that were acknowledged, and the longest time between two.
+/// Creates objects one after the other. Returns the names of the acknowledged ones, and the longest time between two acknowledgements.
 async fn write_until(
     stop: &AtomicBool,
     kubeconfig: &std::path::Path,
@@ -448,7 +449,7 @@ async fn write_until(
         let name = format!("write-{round}-{number}");
         let mut object = ConfigMap::default();
         object.metadata.name = Some(name.clone());
-        // An error leaves the outcome open, and the next write has another name.
+        // After an error the object may or may not exist, so the next write uses a new name.
         if objects.create(&PostParams::default(), &object).await.is_ok() {
             gap = gap.max(last.elapsed());
             last = Instant::now();

@@ -12,14 +12,14 @@ use testkit::{effort, requirement};
 use crate::controllers::{join, no_acknowledged_write_is_lost, start};
 use crate::refusals::error_of;
 
-/// All of them write at once, and none is a member of anything.
+/// All controllers write to the database at the same time. There is no raft group, so there are no members.
 #[test]
 fn controllers_on_one_database_survive_each_other_and_its_crash() {
     if !requirement::is_root("controllers_on_one_database_survive_each_other_and_its_crash") {
         return;
     }
     let database = Database::start(Engine::Postgres, Durable::Yes).unwrap();
-    // A socket can be reached from every network namespace.
+    // A Unix socket can be reached from every network namespace.
     let (directory, port) = (database.dir().display(), database.port());
     let data_source = format!("postgres://postgres:hunter2@/k0s?host={directory}&port={port}");
     let network = Network::new(3);
@@ -59,7 +59,7 @@ fn controllers_on_one_database_survive_each_other_and_its_crash() {
     eprintln!("time without a write when controllers and then the database were killed: {gaps:?}");
 }
 
-/// A machine with the host name that all others have, as clones of one image do.
+/// Returns a machine with the same host name as all the others, like a clone of a disk image.
 fn with_common_name(network: &Network, machine: usize) -> Cluster {
     let on_machine = network.on(machine);
     let renamed = ["sh", "-c", "hostname clone; exec \"$@\"", "sh"];

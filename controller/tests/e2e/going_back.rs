@@ -1,4 +1,4 @@
-//! A restore and an undo turn back the store, and nothing else. The worker runs no pods, and has no images.
+//! A restore and an undo revert the stored objects, but do not revive old operations. The worker runs no pods, and has no images.
 
 use std::fs;
 use std::process::Output;
@@ -11,7 +11,7 @@ use testkit::wait::until;
 use crate::pods::apply;
 
 const REGISTERS_AGAIN: &str = "the cluster has gone back to a time before this node joined";
-/// A rollback in flight, and a controller that the restored cluster does not have.
+/// Objects that describe an unfinished rollback, and a controller that the restored cluster does not have.
 const RECORDS: &str = r#"
 apiVersion: v1
 kind: ConfigMap

@@ -1,4 +1,4 @@
-//! A node under `spec.hardening: cis` has the evidence that the manual gives for each item. `powers` shares it.
+//! A node with `spec.hardening: cis` shows the evidence that the manual gives for each CIS item. `powers` runs on the same cluster.
 
 use std::fs;
 
@@ -20,8 +20,8 @@ spec:
 ";
 
 #[test]
-fn a_hardened_node_has_its_evidence_and_gives_no_credential_more_than_its_row() {
-    if !host::is_possible("a_hardened_node_has_its_evidence_and_gives_no_credential_more_than_its_row") {
+fn a_hardened_node_matches_the_manuals_cis_evidence_and_table_of_permissions() {
+    if !host::is_possible("a_hardened_node_matches_the_manuals_cis_evidence_and_table_of_permissions") {
         return;
     }
     let mut cluster = Cluster::on_own_host("hardened", None);
@@ -58,7 +58,8 @@ fn a_hardened_node_has_its_evidence_and_gives_no_credential_more_than_its_row() 
     crate::powers::each_credential_has_what_the_page_says(&cluster);
 }
 
-/// Each piece of code in the last column must occur in the source of its section, or, after "no", must not.
+/// Runs the script of each section of the manual's page. Each code span in the last column of the section's table must occur in the
+/// script's output. A span that follows the word "no" must not occur.
 fn the_evidence_is_true(cluster: &Cluster) {
     let (data, run) = (cluster.data_dir().display().to_string(), cluster.run_dir().display().to_string());
     let mut checked = 0;

@@ -29,7 +29,7 @@ fn a_new_cluster_undoes_a_deletion_without_any_set_up() {
     let time = jiff::Timestamp::now().to_string();
     cluster.kubectl(&["-n", "shop", "delete", "deployment/web", "configmap/prices", "secret/login"]);
     cluster.kubectl(&["-n", "shop", "label", "service/web", "wrong=1"]);
-    // After two rotations, which take minutes, the key of the deleted Secret has left the keyring.
+    // After two rotations, the key that encrypted the deleted Secret is no longer in the keyring. They take minutes.
     for _ in 0..effort::choose(0, 2) {
         cluster.k0s(&["secrets-encrypt", "rotate"]);
     }
@@ -76,7 +76,7 @@ fn on_terminal(command: &Command) -> String {
     ]))
 }
 
-/// Everything in the files that zstd has compressed.
+/// Decompresses every zstd frame in the files of `directory`, and returns all their text.
 fn stored_text(directory: &std::path::Path) -> String {
     const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
     let mut text = Vec::new();

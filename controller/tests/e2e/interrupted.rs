@@ -1,4 +1,4 @@
-//! Starts that are interrupted, by a signal or by a kill, and what the next start makes of them.
+//! Interrupts starts with a signal or a kill, and checks that the next start recovers.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -20,10 +20,10 @@ fn a_start_can_be_interrupted() {
     assert_eq!(cluster.process_names(), [""; 0]);
 }
 
-/// k0s writes each file through a temporary one beside it. A directory in its place ends the start exactly there. With a torn
-/// temporary file instead of the directory, that is what a kill leaves.
+/// k0s writes each file through a temporary file in the same directory. A directory at that temporary path makes the start fail exactly
+/// there. The test then replaces the directory with a half-written file, as a kill would leave it.
 #[test]
-fn a_start_completes_what_a_killed_one_has_left() {
+fn a_start_completes_the_pki_files_of_a_killed_start() {
     let cluster = Cluster::new();
     let pki = cluster.data_dir().join("pki");
     fs::create_dir_all(&pki).unwrap();
@@ -56,7 +56,7 @@ fn a_start_completes_what_a_killed_one_has_left() {
 }
 
 #[test]
-fn a_start_that_waits_answers_and_can_be_stopped() {
+fn a_waiting_start_reports_its_status_and_can_be_stopped() {
     let mut cluster = Cluster::through(&["env", "--default-signal=HUP"]);
     let leftover = DeafLeftover::of(&cluster);
     for stop in [Stop::Command, Stop::Signal("TERM"), Stop::Signal("HUP")] {
@@ -67,7 +67,7 @@ fn a_start_that_waits_answers_and_can_be_stopped() {
         }
         let (status, _) = cluster.wait_until_ended();
         assert!(status.success(), "{stop:?}: {status}\n{}", cluster.log());
-        // It did not wait until the leftover was gone.
+        // k0s has stopped without waiting for the leftover process to exit.
         assert!(leftover.is_alive(), "{stop:?}\n{}", cluster.log());
         for gone in ["k0s.yaml", "status.sock"] {
             assert!(!cluster.run_dir().join(gone).exists(), "{stop:?}: {gone}");
@@ -76,7 +76,7 @@ fn a_start_that_waits_answers_and_can_be_stopped() {
 }
 
 #[test]
-fn a_k0s_that_outlives_its_terminal_does_not_stop_with_it() {
+fn k0s_under_nohup_ignores_sighup() {
     let mut cluster = Cluster::through(&["nohup"]);
     let _leftover = DeafLeftover::of(&cluster);
     start_until_it_waits(&mut cluster);
@@ -102,7 +102,7 @@ enum Stop {
     Signal(&'static str),
 }
 
-/// A process that looks like a kube-apiserver left by a killed k0s, and ignores the stop signal.
+/// A process that looks like a kube-apiserver left behind by a killed k0s, and that ignores SIGTERM.
 struct DeafLeftover(Child);
 
 impl DeafLeftover {

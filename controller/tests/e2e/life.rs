@@ -1,4 +1,4 @@
-//! The life of one cluster: start, work, accidents, restart, stop, and changes of its storage.
+//! The life of one cluster: start, work, kills, restart, stop, and changes of its storage.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -39,7 +39,7 @@ fn a_cluster_serves_kubectl_survives_kills_and_stops_in_order() {
 
     a_killed_api_server_is_started_again(&cluster);
     let before = everything(&cluster);
-    // As an operator's `kill -9`, or the kernel's when memory runs out.
+    // Simulate an operator's `kill -9`, or the kernel's OOM killer.
     cluster.kill();
     until("the components to die with k0s", || cluster.processes().is_empty().then_some(()));
     cluster.start();
@@ -68,12 +68,12 @@ fn a_cluster_serves_kubectl_survives_kills_and_stops_in_order() {
     );
 }
 
-/// Listens for notifications, as systemd does, and passes them on.
+/// Listens on `NOTIFY_SOCKET`, as systemd does, and returns a channel with the notifications.
 fn service_manager(cluster: &mut Cluster) -> Receiver<String> {
     let path = cluster.dir().join("notify.sock");
     let socket = UnixDatagram::bind(&path).unwrap();
     cluster.set_variable("NOTIFY_SOCKET", path.to_str().unwrap());
-    // As `WatchdogSec=1` does: systemd kills a service that is silent for a second.
+    // This corresponds to `WatchdogSec=1`, with which systemd kills a service that is silent for a second.
     cluster.set_variable("WATCHDOG_USEC", "1000000");
     let (sender, received) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -88,7 +88,7 @@ fn service_manager(cluster: &mut Cluster) -> Receiver<String> {
     received
 }
 
-/// Waits for the next notification that is not one for the watchdog. There must have been one of those before.
+/// Returns the next notification other than `WATCHDOG=1`, and asserts that at least one `WATCHDOG=1` came before it.
 fn notification(received: &Receiver<String>) -> String {
     let mut has_fed_watchdog = false;
     loop {
@@ -135,7 +135,7 @@ fn another_k0s_is_refused(cluster: &Cluster) {
     assert!(error.starts_with("Error: another k0s process is still running"), "{error}");
 }
 
-/// Both lists have kind, namespace and name; `*` stands for a part that differs from machine to machine.
+/// Each line of the two files in `objects/` has a kind, a namespace and a name. `*` stands for a part that differs between machines.
 fn its_objects_are_those_of_upstream_but_for_the_documented_ones(cluster: &Cluster) {
     let lines = |text: &'static str| text.lines().filter(|line| !line.starts_with('#'));
     let mut expected: BTreeSet<&str> = lines(include_str!("objects/observed.txt")).collect();
@@ -157,7 +157,7 @@ fn its_objects_are_those_of_upstream_but_for_the_documented_ones(cluster: &Clust
         // Events come and go.
         objects.lines().map(words).filter(|line| !line.starts_with("Event ")).map(of_any_machine).collect()
     };
-    // Controllers make them one by one.
+    // Kubernetes' controllers create these objects gradually.
     until("the objects of a fresh cluster", || {
         let found = listed();
         let found: BTreeSet<&str> = found.iter().map(String::as_str).collect();
@@ -169,7 +169,7 @@ fn its_objects_are_those_of_upstream_but_for_the_documented_ones(cluster: &Clust
 }
 
 fn of_any_machine(object: String) -> String {
-    // Their names end with the machine's name, a hash of its identity, of a certificate or of a template, or with a random part.
+    // The names of these objects end with the machine's name, a random part, or a hash of an identity, a certificate or a template.
     const HASHED: [&str; 8] = [
         "ControlNode <none> ",
         "Lease kube-system apiserver-",
@@ -186,7 +186,7 @@ fn of_any_machine(object: String) -> String {
     }
 }
 
-/// kubectl is slow with each object that it applies.
+/// The number of objects to apply. It is small in `make test`, because kubectl is slow to apply each object.
 fn object_count() -> usize {
     effort::choose(18, 300)
 }
@@ -225,7 +225,7 @@ fn name(prefix: &str, n: usize) -> Value {
     json!({"name": format!("{prefix}{n}"), "namespace": NAMESPACE})
 }
 
-/// Name, kind and uid of every object that outlives its controllers' work.
+/// Returns the kind, name and uid of the objects in the test's namespace that must survive a restart.
 fn everything(cluster: &Cluster) -> Vec<String> {
     let kinds = "configmaps,secrets,serviceaccounts,services,roles,rolebindings,deployments,replicasets,pods";
     let columns = "custom-columns=K:.kind,N:.metadata.name,U:.metadata.uid";
@@ -236,7 +236,7 @@ fn everything(cluster: &Cluster) -> Vec<String> {
     lines
 }
 
-/// A line such as `MODIFIED  watched  0  3s`.
+/// Matches a line of `kubectl get --watch`, such as `MODIFIED  watched  0  3s`.
 fn is_event(line: &str, kind: &str) -> bool {
     line.split_whitespace().take(2).eq([kind, "watched"])
 }
@@ -264,7 +264,7 @@ fn a_watch_delivers_changes(cluster: &Cluster) {
             }
         }
     });
-    // A watch has no first line to wait for: the object changes until it is seen to.
+    // kubectl prints nothing when its watch has started, so keep changing the object until the watch shows a change.
     cluster.kubectl(&["create", "configmap", "watched", "-n", NAMESPACE]);
     let mut n = 0;
     until("the watch to deliver a change", || {
@@ -289,7 +289,7 @@ fn a_deployment_gets_its_pods(cluster: &Cluster) {
     let pods = until("the deployment's pods", || {
         let pods = cluster.kubectl_json(&["get", "pods", "-n", NAMESPACE, "-l", "app=web"]);
         let pods = pods["items"].as_array().unwrap().clone();
-        // The scheduler says why a pod has no node.
+        // The scheduler sets this reason, which shows that it has seen the pod.
         let judged = |pod: &Value| pod["status"]["conditions"][0]["reason"] == "Unschedulable";
         (pods.len() == 3 && pods.iter().all(judged)).then_some(pods)
     });

@@ -1,6 +1,6 @@
-//! The life of a cluster: operations in any order, while a client writes. `long::lifecycle` has the walks with every pair of operations.
+//! Walks: sequences of operations on one cluster, while a client writes. The walks of `long::lifecycle` cover every pair of operations.
 //!
-//! `route` chooses the steps, `steps` carries them out on the machines of `site`, and `checks` judges the cluster after each of them.
+//! `route` chooses the steps, `steps` carries them out on the machines of `site`, and `checks` verifies the cluster after each step.
 //! `faults` uses the same machines and checks for operations that fail.
 
 mod checks;
@@ -24,7 +24,7 @@ fn a_random_walk_loses_no_write() {
     walk(seed, &route::random(seed, effort::choose(4, 16)));
 }
 
-/// The seed chooses the machine for each command, and among the variants of an operation.
+/// The seed chooses the machine on which each command runs, and the variant of each operation.
 pub fn walk(seed: u64, route: &[Step]) {
     if !host::is_possible(std::thread::current().name().unwrap()) {
         return;
@@ -33,7 +33,7 @@ pub fn walk(seed: u64, route: &[Step]) {
     let mut checkpoints = vec![checks::pass(&mut site, route::START)];
     for (number, step) in route.iter().enumerate() {
         site.note(format!("# step {}: {step}", number + 1));
-        // A restore or an undo goes back before the previous step.
+        // A restore or an undo returns to the checkpoint from before the previous step.
         let earlier = &checkpoints[number.saturating_sub(1)];
         let checkpoint = steps::take(&mut site, step, earlier);
         checkpoints.push(checkpoint);

@@ -1,4 +1,4 @@
-//! People log in by OIDC and by a webhook, with the manual's files, at three controllers and after a restore.
+//! Users log in by OIDC and by a webhook, configured with the manual's files, on three controllers and again after a restore.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::controllers::{join, on};
 
 const PAGE: &str = include_str!("../../../docs/operating/logins.md");
 const ISSUER: &str = "https://127.0.0.1:8443";
-/// Serves the issuer's files, and reviews tokens.
+/// Serves the OIDC issuer's files, and answers the webhook's token reviews.
 const SERVER: &str = r#"
 import http.server, json, os, ssl, sys
 class Handler(http.server.SimpleHTTPRequestHandler):
@@ -70,7 +70,7 @@ impl Issuer {
         format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Writes the files of the page, each of which has its name in its first line.
+    /// Writes the YAML examples of the manual's page to files. The first line of each example names its file.
     fn configure(&self, cluster: &Cluster) {
         let pki = cluster.data_dir().join("pki");
         fs::create_dir_all(&pki).unwrap();

@@ -34,7 +34,7 @@ fn a_healthy_first_start_logs_no_warning() {
     assert_eq!(Vec::from_iter(log.lines().filter(is_warning)), [] as [&str; 0]);
 }
 
-/// The k0s inside the one file is a script that runs the k0s under test, whose start then fails, because it has no programs.
+/// The payload's k0s is a script that runs the k0s under test. Its start then fails, because it finds no Kubernetes programs.
 #[test]
 fn terminal_shows_each_step_once_and_the_files_keep_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -75,14 +75,14 @@ fn terminal_shows_each_step_once_and_the_files_keep_the_log() {
 /// Runs a command to its end and returns what it has written to a pseudo-terminal.
 fn on_terminal(mut command: Command) -> String {
     let (mut screen, mut terminal) = (0, 0);
-    // SAFETY: the first two pointers lead to live numbers, and the others may be null.
+    // SAFETY: the first two pointers point to live integers, and the others may be null.
     assert_eq!(unsafe { libc::openpty(&mut screen, &mut terminal, null_mut(), null(), null()) }, 0);
     // SAFETY: both descriptors are new and have no other owner.
     let (mut screen, terminal) = unsafe { (File::from_raw_fd(screen), OwnedFd::from_raw_fd(terminal)) };
     let mut child = command.stdout(terminal.try_clone().unwrap()).stderr(terminal).spawn().unwrap();
     drop(command);
     let mut bytes = Vec::new();
-    // The end of a pseudo-terminal is an error.
+    // Reading a pseudo-terminal returns an error, not end of file, once the other side is closed.
     screen.read_to_end(&mut bytes).ok();
     child.wait().unwrap();
     String::from_utf8(bytes).unwrap()

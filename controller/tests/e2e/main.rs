@@ -1,6 +1,7 @@
 //! End to end: the real k0s with the real Kubernetes executables.
 //!
-//! `K0S_TEST_BIN_DIR` is the directory with the programs of a node and images for pods; `make test` sets it. A start costs seconds of CPU, so what can share a cluster does: one test is the life of one cluster.
+//! `K0S_TEST_BIN_DIR`, which `make test` sets, is the directory with the programs of a node and the images for pods. Starting a cluster
+//! costs seconds of CPU time, so scenarios share a cluster where they can, and one test covers the life of one cluster.
 
 mod agreement;
 mod airgap;

@@ -1,4 +1,4 @@
-//! Plants a marker in every place that takes a secret, makes each feature fail, and searches everything that k0s shows for it.
+//! Puts a marker into every setting that takes a secret, makes each feature fail, and searches all output of k0s for the markers.
 
 use std::fs;
 use std::process::Command;
@@ -18,7 +18,7 @@ use crate::charts::apply;
 const MARK: &str = "hush";
 /// Nothing listens on this port of the test's own host.
 const CLOSED: &str = "127.0.0.1:9";
-/// The kinds of objects in which k0s writes, except those into which the test itself puts a marker.
+/// The kinds of objects that k0s writes, except the kinds into which the test itself puts a marker.
 const KINDS: &str =
     "charts,clusterconfigs,configmaps,controlnodes,daemonsets,deployments,etcdmembers,events,leases,nodes";
 
@@ -35,7 +35,7 @@ fn url(place: &str, path: &str) -> String {
     format!("https://me:{}@{CLOSED}/{path}?token={0}", in_url(place))
 }
 
-/// The text around the first marker, in plain, URL or base64 spelling.
+/// Returns the first line that contains a marker, whether plain, URL-encoded or in Base64.
 fn find_marker(text: &str) -> Option<&str> {
     let has_mark = |bytes: Vec<u8>| bytes.windows(MARK.len()).any(|window| window == MARK.as_bytes());
     let is_encoded = |word: &str| {
@@ -146,7 +146,7 @@ fn plant_in_files(cluster: &mut Cluster) {
     fs::write(cluster.config(), json!({"spec": spec}).to_string()).unwrap();
     cluster.set_variable("HTTPS_PROXY", &format!("http://me:{}@{CLOSED}", in_url("proxy")));
 
-    // The API server refuses the first two Secrets, and the third is not YAML.
+    // The API server refuses the first two Secrets, and the third is not valid YAML.
     let manifests = [
         secret(
             "not-base64",

@@ -17,7 +17,7 @@ use testkit::{disk, requirement};
 use crate::controllers::{join, on, start};
 
 const PROMETHEUS: &str = "127.0.0.1:9090";
-/// Of each controller: k0s, the datastore and three components.
+/// The scrape targets of each controller: k0s, the datastore and three components.
 const TARGETS: usize = 5;
 
 fn shipped(name: &str) -> PathBuf {
@@ -115,7 +115,7 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
     until("the Service of the API to drop it", || has_api_servers(&machines[&1], 2));
 }
 
-/// The series of etcd's mixin, as release 88.5.3 of kube-prometheus-stack has it.
+/// The series that etcd's monitoring mixin uses, as of kube-prometheus-stack 88.5.3.
 const OF_MIXIN: &str = "
     etcd_disk_backend_commit_duration_seconds_bucket etcd_disk_wal_fsync_duration_seconds_bucket etcd_mvcc_db_total_size_in_bytes
     etcd_mvcc_db_total_size_in_use_in_bytes etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total
@@ -153,7 +153,7 @@ fn write_credentials(cluster: &Cluster, dir: &Path) {
     }
 }
 
-/// The status with which a machine answers `/metrics<path>`.
+/// Returns the HTTP status with which a machine answers `/metrics<path>`.
 fn status(dir: &Path, machine: usize, path: &str, arguments: &[&str]) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-sS", "--noproxy", "*", "--cacert", "ca.crt", "-o", "/dev/null", "-w", "%{http_code}"]);
@@ -175,7 +175,7 @@ fn only_allowed_callers_get_metrics(cluster: &Cluster, dir: &Path) {
     until("the service account to be allowed", || (status("/etcd", &["-H", &header]) == "200").then_some(()));
 }
 
-/// With the shipped files, in which only addresses and times differ.
+/// Starts Prometheus with the manual's files, changing only their addresses and intervals.
 fn start_prometheus(dir: &Path) -> Process {
     run(Command::new("promtool").args(["check", "rules"]).arg(shipped("alerts.yaml")));
     let rules = fs::read_to_string(shipped("alerts.yaml")).unwrap();
@@ -189,7 +189,7 @@ fn start_prometheus(dir: &Path) -> Process {
     Process::start(prometheus.current_dir(dir), &dir.join("log"))
 }
 
-/// Empty while Prometheus starts.
+/// Returns the results of a PromQL query, or no results while Prometheus is starting.
 fn query(expression: &str) -> Vec<Value> {
     let mut curl = Command::new("curl");
     curl.args(["-s", "--noproxy", "*", "--data-urlencode", &format!("query={expression}")]);

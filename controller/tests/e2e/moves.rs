@@ -33,7 +33,7 @@ fn refusal(machine: &Cluster, arguments: &[&str]) -> String {
     stderr(&output)
 }
 
-/// On a busy machine the controllers may give up a switch, or an election may end the attempt.
+/// Repeats the move until it succeeds. On a busy machine the controllers may abort a switch, or an election may end the attempt.
 pub fn move_to(machine: &Cluster, arguments: &[&str]) {
     until("the move", || {
         let output = command(machine, arguments).output().unwrap();
@@ -45,7 +45,7 @@ pub fn move_to(machine: &Cluster, arguments: &[&str]) {
     });
 }
 
-/// A socket can be reached from every network namespace.
+/// Returns the `--data-source` flag for the database's Unix socket, which can be reached from every network namespace.
 pub fn by_socket(database: &Database) -> String {
     format!(
         "--data-source=postgres://postgres@/k0s?host={}&port={}",
@@ -164,7 +164,7 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
     history.check(&cluster, true);
     assert!(stderr(&etcdctl(&url, &["put", "late", "x"])).contains("corrupt cluster"));
 
-    // A controller that was off.
+    // A controller that was down during the move must refuse to start on the old etcd.
     let mut other = Cluster::new();
     other.set_storage(&storage.to_string());
     fs::create_dir(other.data_dir()).unwrap();

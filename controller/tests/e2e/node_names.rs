@@ -1,4 +1,4 @@
-//! A name belongs to one machine. The nodes run no pods, and have no images.
+//! A node name belongs to only one machine. The nodes run no pods, and have no images.
 
 use std::fs;
 
@@ -55,7 +55,7 @@ fn a_second_machine_gets_the_name_of_a_node_only_when_that_is_free() {
     shows(&second, "free the name with `k0s kubectl delete node board`");
     shows(&controller, "machine that joins as board: is refused");
 
-    // The first machine is known by its key.
+    // The controller recognizes the first machine by its key, even after the machine has lost its certificate.
     first.wait_until_up();
     fs::write(first.data_dir().join("kubelet/pki/kubelet-client-current.pem"), "").unwrap();
     restart(&mut first);

@@ -1,7 +1,7 @@
-//! k0s as one file: what its first start on a node does, and how it looks up names.
+//! The k0s binary with its embedded programs: what its first start on a node does, and how it resolves host names.
 //!
-//! `cargo xtask bundle` takes minutes to build the real file. Here scripts stand for the programs inside, and the k0s under test gets the
-//! variable that the launcher sets.
+//! `cargo xtask bundle` takes minutes to build the real binary. Here scripts replace the embedded programs, and the k0s under test gets the
+//! environment variable that the launcher would set.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -16,7 +16,7 @@ use testkit::requirement;
 use crate::refusals::error_of;
 
 #[test]
-fn first_start_unpacks_the_programs_and_goes_on_as_the_k0s_among_them() {
+fn first_start_unpacks_the_programs_and_executes_the_unpacked_k0s() {
     let dir = tempfile::tempdir().unwrap();
     let [script, file, data, run] = ["script", "k0s", "data", "run"].map(|name| dir.path().join(name));
     fs::write(&script, "#!/bin/sh\necho \"$0 $*\"\n").unwrap();
@@ -55,7 +55,7 @@ fn first_start_unpacks_the_programs_and_goes_on_as_the_k0s_among_them() {
     if requirement::is_root("programs in a directory of another user are not run") {
         for directory in [&data, &unpacked] {
             chown(directory, Some(65534), None).unwrap();
-            // Without a cache directory, kubectl has no other place to come from.
+            // Without a cache directory in the environment, k0s can take kubectl only from the data directory.
             let mut kubectl = Command::new(k0s());
             kubectl.args(["kubectl", "help", "--data-dir"]).arg(&data).env_clear().env(LAUNCHED_FROM, &file);
             for error in [error_of(start()), error_of(kubectl)] {
@@ -74,11 +74,11 @@ fn first_start_unpacks_the_programs_and_goes_on_as_the_k0s_among_them() {
     assert!(error.contains("install k0s again"), "{error}");
 }
 
-/// k0s as one file is linked statically, and such a program can crash in the modules that the C library loads for `/etc/nsswitch.conf`.
+/// The released k0s is linked statically, and a static program can crash in the modules that the C library loads for `/etc/nsswitch.conf`.
 #[test]
-fn names_are_looked_up_without_modules_of_the_host() {
+fn names_are_resolved_without_the_nss_modules_of_the_host() {
     let can_unshare = Command::new("unshare").args(["--mount", "true"]).status().unwrap().success();
-    let test = "names_are_looked_up_without_modules_of_the_host";
+    let test = "names_are_resolved_without_the_nss_modules_of_the_host";
     if !requirement::is_met(can_unshare, "root and mount namespaces", test) {
         return;
     }

@@ -1,4 +1,4 @@
-//! A cluster of an ordinary user: everything is below the data directory and runs as that user; `k0s stop` stops it.
+//! A cluster that a user other than root runs. All its files are below the data directory, and all its processes run as that user.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -26,7 +26,7 @@ fn an_ordinary_user_runs_a_cluster() {
         assert_eq!(fs::metadata(format!("/proc/{pid}")).unwrap().uid(), NOBODY, "{name}");
     }
     assert!(cluster.kubectl(&["get", "namespaces"]).contains("kube-system"));
-    // Root can ask for its status, but does not execute what another user's files name.
+    // Root can read the cluster's status, but must not use another user's kubeconfig, which can name commands to execute.
     let as_root = |arguments: &[&str]| {
         let mut command = Command::new(k0s());
         command

@@ -1,4 +1,4 @@
-//! Every part of a controller against a real API server that refuses its writes for a while.
+//! Runs every part (reconciliation loop) of a controller against a real API server that refuses its writes for a while.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ use testkit::wait::until;
 use crate::charts::package;
 use crate::reconciled::{request, write};
 
-/// Refuses k0s all objects but those named `free`. The test writes under another name.
+/// Denies the writes of k0s, except to objects that have `free` in their name or are named `default`. The test writes as another user.
 const POLICY: &str = r#"
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -39,7 +39,7 @@ metadata: {name: a, finalizers: [updateconfig.autopilot.k0sproject.io]}
 spec: {updateServer: 'file:///none', upgradeStrategy: {cron: '0 0 29 2 *'}}
 ";
 
-/// Made as `cold` and as `free`.
+/// These objects are created twice: as `cold`, which the policy freezes, and as `free`.
 const PAIRS: &str = "
 apiVersion: v1
 kind: Node
@@ -51,7 +51,7 @@ metadata: {name: NAME, namespace: kube-system}
 spec: {chartName: ./app-1.0.0.tgz}
 ";
 
-/// The subject in `k0s status`, the arguments of `kubectl get`, and a text that it prints when the write was made.
+/// A write that k0s must make: its subject in `k0s status`, arguments for `kubectl get`, and a text that kubectl prints after the write.
 type Write = (&'static str, &'static str, &'static str);
 
 const OF_PAIRS: [Write; 4] = [
@@ -72,7 +72,7 @@ const ANSWERS: [Write; 10] = [
     ("upgrade of this machine", "controlnodes", "Failed"),
     ("system images", "-n kube-system configmap k0s-images", "creationTimestamp"),
 ];
-/// Objects that come back after a deletion, each with an edit that is undone.
+/// Objects that k0s recreates after a deletion, each with an optional patch that k0s must revert.
 const KEPT: [(Write, Option<&str>); 11] = [
     (("registries", "-n kube-system secret k0s-registries", "files: "), Some(r#"{"data":null}"#)),
     (
@@ -109,12 +109,12 @@ const KEPT: [(Write, Option<&str>); 11] = [
     (("definition of UpdateConfig", "crd updateconfigs.autopilot.k0sproject.io", "updateServer"), None),
     (("service k0s-metrics", "-n kube-system endpoints k0s-metrics", "ip: "), Some(r#"{"subsets":null}"#)),
 ];
-/// The first seven write no object, and the last only at the start.
+/// The parts that get no refused write. The first seven write no object, and the last writes only at the start.
 const NOT_REFUSED: [&str; 8] =
     ["relay", "releases", "nodes", "own-keys", "inventory", "ranges", "agreement", "first-configuration"];
 
 #[test]
-fn every_part_shows_a_refused_write_and_repeats_it() {
+fn every_part_reports_a_refused_write_and_retries_it() {
     let mut cluster = Cluster::new();
     cluster.use_storage_of_config("etcd");
     cluster.run_api_alone();
@@ -171,7 +171,7 @@ fn every_part_shows_a_refused_write_and_repeats_it() {
     shown_and_repeated(cluster, &[&kept[..], &[ended]].concat());
     assert!(kubectl(cluster, "-n kube-system get deployment coredns -o yaml").contains("replicas: 7"));
 
-    // The record is written only while the controller has its lease.
+    // The controller writes the record of the Kubernetes version only while it has its lease, so this record needs its own round.
     freeze(cluster);
     let maps = kubectl(cluster, "-n kube-system get configmaps -o name");
     kubectl(

@@ -1,4 +1,4 @@
-//! The table of the manual's page on security: each real credential tries each power.
+//! Checks the table of permissions in the manual's page on security: each real credential tries each permission.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -16,7 +16,7 @@ const CORE: &str = "/api/v1/namespaces/kube-system";
 const HELM: &str = "/apis/helm.k0sproject.io/v1beta1/namespaces/kube-system";
 const AUTOPILOT: &str = "/apis/autopilot.k0sproject.io/v1beta2";
 
-/// The column, and curl's arguments for each request that shows the power.
+/// Returns each column of the table, with curl's arguments for the requests that need that permission.
 fn probes(cluster: &Cluster) -> Vec<(&'static str, Vec<String>)> {
     let api = format!("https://127.0.0.1:{}", cluster.port);
     let create = |kind: &str| format!("-HContent-Type:application/json -d{{}} {api}{kind}?dryRun=All");
@@ -92,7 +92,7 @@ fn promised(row: &str) -> BTreeSet<&'static str> {
     cells("credential").zip(cells(row)).filter(|(_, cell)| *cell == "yes").map(|(column, _)| column).collect()
 }
 
-/// `prefix` leads to the cluster's host.
+/// Returns the columns whose permission the credential really has. `prefix` is the command that runs curl on the cluster's host.
 fn found(
     prefix: &[String],
     credential: &str,
@@ -114,7 +114,7 @@ fn found(
         answers.lines().count() == line.len() && answers.lines().all(|answer| answer.starts_with(['2', '4'])),
         "{answers}"
     );
-    // konnectivity names itself only to an agent that it accepts.
+    // konnectivity sends its `serverid` header only to an agent that it accepts.
     let is_allowed = |column, answer: &str| {
         if column == "8132" { !answer.ends_with(':') } else { !["401:", "403:"].contains(&answer) }
     };
@@ -136,7 +136,7 @@ fn add_node(cluster: &Cluster) {
     apply(cluster, &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "other"}}));
 }
 
-/// For a cluster without a node, so only in the API.
+/// The cluster has no real node, so this tries only the permissions in the Kubernetes API.
 pub fn calico_has_what_the_page_says(cluster: &Cluster) {
     add_node(cluster);
     for name in ["calico-node", "calico-cni-plugin", "calico-kube-controllers"] {
@@ -149,7 +149,7 @@ pub fn calico_has_what_the_page_says(cluster: &Cluster) {
     cluster.kubectl(&["delete", "node/other"]);
 }
 
-/// For a controller with pods, konnectivity and its metrics port.
+/// Expects a controller that runs pods and konnectivity, and has its metrics port enabled.
 pub fn each_credential_has_what_the_page_says(cluster: &Cluster) {
     add_node(cluster);
     for words in [
@@ -211,7 +211,7 @@ fn numbers(text: &str) -> BTreeSet<&str> {
 }
 
 #[test]
-fn the_page_has_every_port_of_the_reference() {
+fn the_security_page_lists_every_port_of_the_reference() {
     let reference =
         include_str!("../../../docs/reference/files-and-ports.md").split_once("## Ports").unwrap().1;
     for ports in reference.lines().filter_map(|row| row.split('|').nth(1)) {
@@ -238,7 +238,7 @@ fn only_root_opens_a_socket(cluster: &Cluster) {
         "%M %u:%g %P\\n",
     ]));
     assert!(sockets.lines().count() >= 4, "{sockets}");
-    // A connection needs the right to write.
+    // Connecting to a Unix socket needs write permission.
     assert!(
         sockets.lines().all(|socket| &socket[8..9] == "-" && socket.contains(" root:root ")),
         "{sockets}"

@@ -1,4 +1,4 @@
-//! Kubernetes' programs say what they are, and k0s follows their release.
+//! The Kubernetes programs report their version, and k0s adapts to that version.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -38,7 +38,7 @@ pub fn a_sole_server_holds_no_leases_and_k0s_keeps_its_endpoints(cluster: &Clust
     );
 }
 
-/// Waits for the object.
+/// Waits until the object exists, and returns the value at a JSONPath.
 pub fn field(cluster: &Cluster, namespace: &str, object: &str, path: &str) -> String {
     until(object, || {
         let output =
@@ -47,7 +47,7 @@ pub fn field(cluster: &Cluster, namespace: &str, object: &str, path: &str) -> St
     })
 }
 
-/// Puts a program into `dir` that is ours, but names another version.
+/// Writes a wrapper into `dir` that runs the real program, but reports another version.
 fn disguise(dir: &Path, name: &str, version: &str) {
     let script = format!(
         "#!/bin/sh\ncase $1 in --version | version) echo {version} ;; *) exec {} \"$@\" ;; esac\n",
@@ -112,7 +112,7 @@ fn k0s_follows_the_release_of_its_programs_and_refuses_one_that_does_not_fit_the
     release("1.35.2");
     assert!(error_of(cluster.controller(&[])).contains("data is of Kubernetes 1.36"));
 
-    // Data that this k0s has not used yet is examined before it is touched, as that of upstream's k0s is.
+    // k0s checks the version of data that it has not used yet before it changes that data, as it does for the data of upstream k0s.
     release("1.37.0");
     assert!(error_of(restored.controller(&[&bin_dir])).contains("data is of Kubernetes 1.35"));
     assert!(!restored.data_dir().join("datastore").exists());

@@ -1,4 +1,4 @@
-//! Objects that k0s reconciles in the API: rights and settings of workers, stacks, dynamic configuration.
+//! Objects that k0s reconciles in the API: permissions and settings of workers, stacks, and the dynamic configuration.
 
 use std::fs;
 use std::io::Write;
@@ -13,7 +13,7 @@ use testkit::wait::until;
 const SYSTEM: [&str; 2] = ["-n", "kube-system"];
 
 #[test]
-fn a_controller_keeps_stacks_nodes_and_configuration_as_they_are_wanted() {
+fn a_controller_reconciles_stacks_nodes_and_the_dynamic_configuration() {
     let mut cluster = Cluster::new();
     cluster.use_storage_of_config("etcd");
     cluster.arguments.push("--enable-dynamic-config".to_owned());
@@ -22,7 +22,7 @@ fn a_controller_keeps_stacks_nodes_and_configuration_as_they_are_wanted() {
     fs::write(cluster.config(), config.replace("api: {", &api)).unwrap();
     let manifests = cluster.data_dir().join("manifests");
     write(&manifests.join("mine/objects.yaml"), MINE);
-    // It keeps no other stack from being applied.
+    // This dangling symlink must not keep the other stacks from being applied.
     std::os::unix::fs::symlink("moved-away", manifests.join("away")).unwrap();
     cluster.start();
     cluster.wait_until_up();
@@ -30,7 +30,7 @@ fn a_controller_keeps_stacks_nodes_and_configuration_as_they_are_wanted() {
     a_kubelet_joins(&cluster);
     a_stack_follows_its_files(&cluster, &manifests);
     stacks_share_objects_and_take_what_kubectl_takes(&cluster, &manifests);
-    // With nodes comes metrics-server, which has no node here to run on. Kubernetes then deletes no namespace.
+    // This step comes late: the first node adds metrics-server, which cannot run here, and Kubernetes then deletes no namespace.
     nodes_get_their_role_and_more_of_them_more_dns(&cluster);
     changes_of_the_configuration_are_applied_and_mistakes_reported(&cluster);
     make_a_kind_that_cannot_be_listed(&cluster);
@@ -40,14 +40,14 @@ fn a_controller_keeps_stacks_nodes_and_configuration_as_they_are_wanted() {
     cluster.arguments.push("--disable-components=coredns,kube-proxy".to_owned());
     cluster.start();
     cluster.wait_until_up();
-    // Released by the first run, or held by the same controller: nobody waits until a lease expires.
+    // The first run has released its lease, or the same controller still holds it, so k0s need not wait for the lease to expire.
     until("objects of disabled components to be deleted", || {
         let left = cluster.kubectl(&["-n", "kube-system", "get", "deployments,daemonsets", "-o", "name"]);
         (!left.contains("coredns") && !left.contains("kube-proxy")).then_some(())
     });
     assert!(cluster.kubectl(&["-n", "kube-system", "get", "ds", "kube-router"]).contains("kube-router"));
     assert!(!manifests.join("coredns").exists() && manifests.join("kuberouter/kube-router.yaml").exists());
-    // Everything began with the settings of the object, which differ from those of the file.
+    // k0s has started with the settings of the ClusterConfig, not with those of `k0s.yaml`, so nothing was started or applied twice.
     assert_eq!(mtu(&cluster), "1300");
     let log = cluster.log();
     for once in ["kube-scheduler: started", "stack kuberouter has"] {
@@ -59,10 +59,10 @@ fn a_controller_keeps_stacks_nodes_and_configuration_as_they_are_wanted() {
     assert!(cluster.wait_until_ended().0.success(), "{}", cluster.log());
 }
 
-/// The API's address for everything outside of the controllers.
+/// The address of the API for all clients except the controllers.
 const EXTERNAL: &str = "192.0.2.7";
 
-/// A definition, an object of it, and an object in a namespace of the same file: in an order that does not work as it stands.
+/// A custom resource comes before its CRD, and objects come before their namespace, so k0s must reorder this file.
 const MINE: &str = "
 apiVersion: example.com/v1
 kind: Thing
@@ -101,7 +101,7 @@ pub fn write(path: &Path, content: &str) {
     fs::write(path, content).unwrap();
 }
 
-/// The requests of a node that joins, each with the identity that kubelet has at that point.
+/// Makes the requests of a joining node, each with the identity that the kubelet has at that point.
 fn a_kubelet_joins(cluster: &Cluster) {
     let bootstrapper = ["--as=system:bootstrap:abcdef", "--as-group=system:bootstrappers"];
     let list = ["-n", "kube-system", "get", "configmaps", "-l", "k0s.k0sproject.io/worker-profile=default"];
@@ -132,7 +132,7 @@ fn certificate(cluster: &Cluster, signer: &str, usages: &[&str], names: &[&str],
     });
 }
 
-/// Returns the request's name.
+/// Creates a CertificateSigningRequest for the node `n1`, and returns its name.
 pub fn request<'a>(
     cluster: &Cluster,
     signer: &'a str,
@@ -269,7 +269,7 @@ fn stacks_share_objects_and_take_what_kubectl_takes(cluster: &Cluster, manifests
     let web = manifests.join("web/a.yaml");
     write(&manifests.join("base/a.yaml"), "{apiVersion: v1, kind: Namespace, metadata: {name: shared}}");
     write(&manifests.join("web/b.yml"), "");
-    // Server-side apply refuses a name that is given twice.
+    // Server-side apply would refuse the duplicate variable `A`, but `kubectl apply` accepts it.
     write(&web, &(app("{name: A}, {name: A}, {name: B}") + &settings("a: x, b: x") + role));
     has("podtemplate/app", variables, "A A B");
     has("role/a b?", stack, "web");
@@ -314,7 +314,7 @@ fn stacks_share_objects_and_take_what_kubectl_takes(cluster: &Cluster, manifests
     }
 }
 
-/// A custom resource whose conversion webhook has no service.
+/// Creates a CRD whose conversion webhook points to a Service that does not exist.
 fn make_a_kind_that_cannot_be_listed(cluster: &Cluster) {
     let file = cluster.dir().join("definition.yaml");
     fs::write(&file, MINE.rsplit("---").next().unwrap()).unwrap();
@@ -354,7 +354,7 @@ fn changes_of_the_configuration_are_applied_and_mistakes_reported(cluster: &Clus
     let reported = |text: &str| {
         until(text, || cluster.k0s(&["config", "status"]).contains(text).then_some(()));
     };
-    // Deleted and made again, as the object has never changed before: its generation is the same.
+    // Delete and recreate the ClusterConfig. It has never changed before, so the new object has the same generation as the old one.
     let mut object = cluster.kubectl_json(&[&SYSTEM[..], &["get", "clusterconfig", "k0s"]].concat());
     object["spec"]["network"]["provider"] = "calico".into();
     let file = cluster.dir().join("clusterconfig.json");
@@ -373,7 +373,7 @@ fn changes_of_the_configuration_are_applied_and_mistakes_reported(cluster: &Clus
     });
     assert_eq!(["kube-apiserver", "kube-controller-manager"].map(pid), before[..2]);
 
-    // Only the component knows that this is wrong. It goes on with the settings that it had.
+    // Only kube-scheduler itself can detect this wrong flag. k0s then runs it with its previous settings again.
     change(r#"{"scheduler":{"extraArgs":{"v":"2","no-such-flag":"1"}}}"#);
     reported("unknown flag: --no-such-flag");
     until("the scheduler to run again", || (cluster.component("kube-scheduler")?.2 == "ready").then_some(()));

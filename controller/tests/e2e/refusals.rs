@@ -1,4 +1,4 @@
-//! Starts and commands that must fail: with `Error:` on stderr and exit status 1, and no process left.
+//! Starts and commands that must fail. Each prints `Error:` on stderr, exits with status 1, and leaves no process behind.
 
 use std::fs;
 use std::io::Read;
@@ -103,7 +103,7 @@ fn error_of_a_component_that_cannot_start_has_its_last_lines() {
 fn a_directory_that_cannot_be_written_is_named_with_its_flag() {
     let is_root = rustix::process::geteuid().is_root();
     let mut cluster = match is_root {
-        // Root may write everywhere, so an ordinary user tries.
+        // Root can write everywhere, so run as an ordinary user.
         true => Cluster::through(&["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]),
         false => Cluster::new(),
     };
@@ -225,7 +225,7 @@ fn validation_reports_what_a_start_would_refuse() {
         assert!(error.contains(expected), "{spec}: {error}");
     }
 
-    // The file may be meant for another machine.
+    // A missing address is only a warning for `config validate`, because the file may be meant for another machine.
     fs::write(cluster.config(), "spec: {api: {address: 192.0.2.77, onlyBindToAddress: true}}").unwrap();
     let missing = "spec.api.address: this machine does not have the address 192.0.2.77";
     let output = validate().output().unwrap();

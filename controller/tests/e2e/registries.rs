@@ -1,4 +1,4 @@
-//! `spec.registries` with Debian's registry, which has a private CA and wants a login.
+//! `spec.registries` with Debian's registry, which uses a private CA and requires a login.
 
 use std::fs;
 use std::process::Command;
@@ -47,7 +47,7 @@ pub fn a_node_follows_the_setting_without_a_restart(controller: &Cluster, worker
     };
     let pull = |name: &str, host: &str, expected: &str| {
         let container = json!({"name": "a", "image": format!("{host}/tools:1"), "imagePullPolicy": "Always", "command": ["sleep", "0"]});
-        // Only the pod `team` has a Secret of its name.
+        // Each pod names a pull Secret with its own name, but only the Secret `team` exists.
         let own = json!([{"name": name}]);
         let spec = json!({"nodeName": node, "restartPolicy": "Never", "containers": [container], "imagePullSecrets": own});
         apply(
@@ -87,7 +87,7 @@ pub fn a_node_follows_the_setting_without_a_restart(controller: &Cluster, worker
     pull("mirrored", "registry.example.com", "Completed");
     assert_eq!(worker.component("containerd"), containerd);
 
-    // The registry names the user only if the password is wrong. The cluster's login is tried next.
+    // The registry logs a user's name only if the password is wrong. After the pod's own login fails, the cluster's login is tried.
     let own = ["--docker-server", HOST, "--docker-username=team", "--docker-password=wrong"];
     controller.kubectl(&[&["create", "secret", "docker-registry", "team"][..], &own].concat());
     pull("team", HOST, "Completed");

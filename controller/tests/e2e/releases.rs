@@ -1,4 +1,4 @@
-//! Files of further releases, sound and bad, and machines that an upgrade may change.
+//! Builds k0s binaries of other releases, working and broken, and starts machines for the upgrade tests.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -14,12 +14,12 @@ use testkit::wait::until;
 
 use crate::upgrade::{platforms, sha256};
 
-/// A program, and the script that a bad release runs before it.
+/// The name of a program, and a script that a bad release runs before that program.
 pub type Defect = (&'static str, &'static str);
 
 pub const NO_PODS: Defect =
     ("runc", r#"case " $* " in *" create "*) echo "runc is broken" >&2; exit 1; esac"#);
-/// The node stays ready, and pods start.
+/// Breaks the network of new pods. The node stays ready, and the pods still start.
 pub const NO_NETWORK: Defect = (
     "runc",
     r#"for a; do [ "$last" != --bundle ] || net=$(grep -o '/var/run/netns/[^"]*' "$a/config.json"); last=$a; done
@@ -37,12 +37,12 @@ pub fn version(file: &Path) -> String {
     run(Command::new(file).arg("version")).trim().to_owned()
 }
 
-/// This k0s under a later number, in a file with the name of that release.
+/// Copies this k0s with a later release number patched in, to a file that is named after that release.
 pub fn next(dir: &Path) -> PathBuf {
     numbered(dir, 999)
 }
 
-/// As [`next`], with any number of three digits.
+/// Like [`next`], but with any three-digit release number.
 pub fn numbered(dir: &Path, number: usize) -> PathBuf {
     let (own, mut content) = (controller::release::K0S, fs::read(k0s()).unwrap());
     let next = format!("{}{number}", &own[..own.len() - 3]);
@@ -51,7 +51,7 @@ pub fn numbered(dir: &Path, number: usize) -> PathBuf {
     write_program(&dir.join(format!("k0s-{next}-{}", controller::release::architecture())), content)
 }
 
-/// A file that runs `inner` with other programs than the machine's flag names.
+/// Writes a wrapper script that runs `inner`, and replaces the value of `--bin-dir` with `programs`.
 pub fn with_programs(file: &Path, inner: &Path, programs: &Path) -> PathBuf {
     let replace = format!(
         r#"for a; do shift; [ "$last" != --bin-dir ] || a={}; last=$a; set -- "$@" "$a"; done"#,
@@ -77,7 +77,7 @@ fn on_each_machine(file: &Path) -> Value {
     platforms(&format!("file://{}", file.display()), &sha256(file))
 }
 
-/// The command of a Plan that gives all machines this file.
+/// Returns a Plan's command that installs this binary on all machines.
 pub fn update(file: &Path) -> Value {
     let all = json!({"discovery": {"selector": {}}});
     json!({"k0supdate": {"version": version(file), "platforms": on_each_machine(file), "targets": {"controllers": all, "workers": all}}})
@@ -87,7 +87,7 @@ pub fn images(file: &Path) -> Value {
     json!({"airgapupdate": {"platforms": on_each_machine(file), "workers": {"discovery": {"selector": {}}}}})
 }
 
-/// Machines whose names begin with their role. The first is a controller.
+/// The machines of one cluster. Each name begins with the machine's role, and the first machine is a controller.
 pub struct Site {
     pub machines: Vec<Cluster>,
     network: Network,
@@ -134,7 +134,7 @@ impl Site {
             first.kubectl(&["get", "nodes", "-o", "name", "--field-selector=spec.unschedulable=true"]),
             ""
         );
-        // Release 100 has no such command.
+        // Run the check with the current k0s, because `+k0s.100` has no `k0s check`.
         first.host().run(&format!(
             "{} check --timeout=4m --data-dir={} --run-dir={}",
             k0s().display(),

@@ -1,4 +1,4 @@
-//! One controller replaces all four keys, with encrypted Secrets and a continuous backup. `long::rotation` has nodes and pods.
+//! One controller rotates all four keys, with encrypted Secrets and a continuous backup. `long::rotation` adds nodes and pods.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -34,7 +34,7 @@ pub fn keys(cluster: &Cluster) -> BTreeSet<Vec<u8>> {
         .collect()
 }
 
-/// The HTTP status that curl gets with the files of a copy of `pki`; 000 if it does not trust the server.
+/// Returns the HTTP status that curl gets with the files in the directory `pki`, or 000 if it does not trust the server.
 fn answer(cluster: &Cluster, pki: &Path, arguments: &[&str]) -> String {
     let mut curl = Command::new("curl");
     curl.current_dir(pki)
@@ -128,7 +128,7 @@ fn all_keys_are_replaced_through_a_kill_and_secrets_and_backups_survive() {
             "--show-secrets",
             &format!("--at-revision={revision}"),
         ]);
-        // The archive that follows the new keys can arrive before the changes up to it.
+        // The archive that is taken for the new keys can reach the target before the changes that precede it.
         let shown =
             until("the changes to be saved", || show.output().ok().filter(|shown| shown.status.success()));
         assert!(String::from_utf8_lossy(&shown.stdout).contains(PASSWORD));
@@ -142,7 +142,7 @@ fn all_keys_are_replaced_through_a_kill_and_secrets_and_backups_survive() {
         "only the four keys and the keyring's seal stay"
     );
 
-    // The first archive has only the old keys. The changes after it lead into the rotation.
+    // The first archive has only the old keys. Replaying the changes after it brings the restored cluster into the rotation.
     let archive = format!("--archive={}", list(&cluster)[0]["name"].as_str().unwrap());
     cluster.kill();
     let mut restored = Cluster::new();
@@ -184,7 +184,7 @@ fn a_rotation_that_has_stopped_the_api_is_cancelled() {
     cluster.wait_until_up();
 }
 
-/// Rotates, and then starts once as a controller that has missed all of it.
+/// Rotates the keys. Then starts once with the old `pki`, like a controller that has missed the whole rotation.
 pub fn with_external_etcd(cluster: &mut Cluster) {
     let (pki, old, new) =
         (cluster.data_dir().join("pki"), cluster.dir().join("old"), cluster.dir().join("new"));

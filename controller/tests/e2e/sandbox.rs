@@ -1,4 +1,4 @@
-//! `k0s sandbox`, new and as a copy of a backup.
+//! `k0s sandbox`, both empty and started from a backup.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -65,7 +65,7 @@ fn an_ordinary_user_gets_real_controllers_and_nothing_is_left_behind() {
         BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap()
     };
 
-    // Two at once. The second command has a child of its own.
+    // Run two sandboxes at the same time. The command in the second starts a detached child, which must be stopped, too.
     let mut foreground = sandbox(&[]).spawn().unwrap();
     let mut killed = sandbox(&["sh", "-c", "setsid sleep 1000 & echo $PPID; wait"]).spawn().unwrap();
     let kubeconfig = first_line(&mut foreground);
@@ -86,7 +86,7 @@ fn an_ordinary_user_gets_real_controllers_and_nothing_is_left_behind() {
     killed.wait().unwrap();
     until("all processes to end", || processes(home).is_empty().then_some(()));
 
-    // If the process that holds the sandbox is killed, its directory stays until the next one starts.
+    // If the process that owns the sandbox is killed, its directory stays until the next sandbox starts.
     let status = sandbox(&["sh", "-c", "setsid sleep 1000 & kill -KILL $PPID; wait"]).status().unwrap();
     assert_eq!(status.code(), Some(137));
     assert_eq!(processes(home), [0; 0]);
@@ -98,7 +98,7 @@ fn an_ordinary_user_gets_real_controllers_and_nothing_is_left_behind() {
     assert_eq!(directories(home), Vec::<PathBuf>::new());
 }
 
-/// `cluster` runs, and has the Secret `shop/login`.
+/// Expects a running `cluster` that has the Secret `shop/login`.
 pub fn a_copy_of_a_backup_is_browsed_and_reaches_nothing(cluster: &Cluster) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();

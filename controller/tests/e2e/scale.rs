@@ -1,4 +1,4 @@
-//! What a controller reads while many workers join, take part in a Plan, and renew their certificates.
+//! Counts a controller's API reads while many workers join, take part in a Plan, and renew their certificates.
 //!
 //! The controller and its API server are real, and the workers are simulated. `make test` counts the requests for a few workers,
 //! and `long::scale` prints the figures of large clusters.
@@ -29,7 +29,7 @@ const MEMORY_SAMPLED_EVERY: Duration = Duration::from_millis(100);
 pub struct Cost {
     pub requests: BTreeMap<String, f64>,
     pub bytes: f64,
-    /// The highest anonymous memory of the k0s process.
+    /// The peak anonymous memory of the k0s process.
     pub peak_mib: u64,
 }
 
@@ -71,7 +71,7 @@ pub fn measure(size: usize) -> BTreeMap<&'static str, Cost> {
     })
 }
 
-/// Nothing judges the leases of these nodes, or schedules pods on them.
+/// Starts a controller without the node lifecycle controller and the scheduler, so the simulated nodes need not renew leases.
 fn start(metrics_port: u16) -> Cluster {
     let mut cluster = Cluster::new();
     let config = fs::read_to_string(cluster.config())
@@ -125,7 +125,7 @@ impl Bench {
         };
         costs.insert("Plan", self.cost(plan).await);
 
-        // The rotation restarts the API server, which resets its counters, before the first worker has its turn.
+        // The rotation restarts the API server, which resets its counters. So begin to count after the first worker has renewed.
         let mut rotation = cluster
             .command(&["certificate", "rotate"])
             .stdout(Stdio::null())

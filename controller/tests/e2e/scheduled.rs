@@ -50,7 +50,7 @@ pub fn write(cluster: &Cluster, name: &str) -> i64 {
     created["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
 }
 
-/// Waits until the target has every write so far. Returns the last revision.
+/// Writes the ConfigMap `mark`, waits until the backup target has it, and returns its revision.
 pub fn saved(cluster: &Cluster, mark: &str) -> i64 {
     let revision = write(cluster, mark);
     until("the changes to be saved", || {
@@ -58,7 +58,7 @@ pub fn saved(cluster: &Cluster, mark: &str) -> i64 {
     })
 }
 
-/// Returns the status.
+/// Waits until `k0s status` contains `sign`, and returns the whole status.
 pub fn until_status(cluster: &Cluster, sign: &str) -> String {
     until(&format!("the status to show {sign:?}"), || {
         Some(cluster.k0s(&["status"])).filter(|status| status.contains(sign))
@@ -85,7 +85,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Names and resource versions.
+/// Returns the resource version of each ConfigMap, by name.
 pub fn config_maps(cluster: &Cluster) -> BTreeMap<String, String> {
     let text = |item: &Value, field: &str| item["metadata"][field].as_str().unwrap().to_owned();
     let all = cluster.kubectl_json(&["get", "configmaps"]);
@@ -98,7 +98,7 @@ pub fn config_maps(cluster: &Cluster) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
+fn objects_and_the_whole_cluster_are_restored_from_a_backup_target() {
     let mut cluster = Cluster::new();
     cluster.run_api_alone();
     let (target, key_file, key) =
@@ -134,7 +134,7 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
     assert!(status.contains("Encryption: enabled") && status.contains("in clear text: 0"), "{status}");
     assert!(cluster.k0s(&["status"]).contains("Backup lag: "));
 
-    // The series goes on after a kill, without a new archive.
+    // After a kill, the continuous backup resumes its series without a new archive.
     let archives = files(&target);
     cluster.kubectl(&[
         "-n",
@@ -166,7 +166,7 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
     assert!(history(&cluster, &["diff", "--since", "1d", "--to", &time]).contains("\n+kind: Service"));
     assert!(!history(&cluster, &["show", "--at-revision", &whole]).contains(PASSWORD));
     let shown = history(&cluster, &["show", "--at", &time, "--show-secrets"]);
-    // Official programs have no k0s-decode.
+    // The official Kubernetes programs do not include k0s-decode. The output must be the same without it.
     std::os::unix::fs::symlink(
         testkit::programs::upstream("kube-apiserver"),
         cluster.dir().join("kube-apiserver"),
@@ -217,7 +217,7 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
     run(&mut restore(&restored, &[&identity, "--at-revision", &whole]));
     let by_hand = target.join("k0s_backup_mine.tar.gz");
     fs::write(&by_hand, "mine").unwrap();
-    // Without the setting: the cluster has its keys.
+    // This configuration lacks `encryptSecrets`. The Secrets must be readable anyway, because the cluster has its encryption keys.
     let config = fs::read_to_string(restored.config()).unwrap();
     fs::write(
         restored.config(),

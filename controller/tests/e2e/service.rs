@@ -1,7 +1,7 @@
 //! k0s as a service: installed, started, stopped and removed, with the checks before a start.
 //!
-//! The host has a small program in place of `systemctl`, which notes how it is called and runs units as systemd does. Nothing here needs a
-//! cluster: the worker waits for one that does not exist.
+//! The host has a small script in place of `systemctl`, which logs its arguments and runs units as systemd does. Nothing here needs a
+//! cluster: the worker waits for a cluster that does not exist.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use testkit::wait::until;
 use worker::host::paths::{PathChoices, Paths};
 use worker::supervise::cgroup_prefix;
 
-/// A service is in a control group with the name of its unit, and `stop` waits until it has ended.
+/// A fake `systemctl`. It runs a service in a cgroup that is named after the unit, and its `stop` waits until the service has exited.
 pub const SYSTEMCTL: &str = r#"#!/bin/sh
 echo "$*" >>/run/calls
 for name; do :; done
@@ -43,7 +43,7 @@ impl Machine {
         self.0.host().run(script)
     }
 
-    /// Runs k0s with these arguments, as a shell reads them, and returns everything that it says.
+    /// Runs k0s with these arguments through a shell, and returns its standard output and standard error.
     fn k0s(&self, arguments: &str) -> String {
         self.run(&format!("{} {arguments} 2>&1", k0s().display()))
     }
@@ -58,7 +58,7 @@ impl Machine {
         self.run(&format!("! {} {arguments} 2>&1", k0s().display()))
     }
 
-    /// The calls of `systemctl` since the last time.
+    /// Returns and clears the log of `systemctl` calls.
     fn calls(&self) -> String {
         self.run("cat /run/calls; rm /run/calls")
     }
@@ -135,7 +135,7 @@ fn a_reset_leaves_the_files_of_others(machine: &Machine) {
 
 fn a_worker_is_a_service(machine: &Machine) {
     let (token, directories) = (machine.at("token"), directories(machine));
-    // As in the image of a machine, the token comes later.
+    // Install the service before its token file exists, as one does when building a machine image.
     let bin_dir = bin_dir();
     machine.k0s(&format!(
         "install worker {directories} --bin-dir={} --token-file={}",
@@ -158,11 +158,11 @@ fn a_worker_is_a_service(machine: &Machine) {
 
     machine.calls();
     machine.k0s(&format!("stop {directories}"));
-    // The second call is the worker's, which stops its pods only in a shutdown.
+    // The worker makes the second call, because it stops its pods only if the machine is shutting down.
     assert_eq!(machine.calls(), "stop k0sworker\nis-system-running\n");
 }
 
-/// A token for a cluster that does not exist.
+/// Returns a join token for a cluster that does not exist.
 fn join_token(machine: &Machine) -> String {
     let CertifiedKey { cert, .. } = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let (certificate, tokens) = (machine.at("ca.crt"), machine.at("tokens"));
@@ -186,7 +186,7 @@ fn a_reset_takes_the_directories_of_the_service_and_keeps_volumes(machine: &Mach
     let error = machine.error_of("reset --data-dir=/var/lib/k0s");
     assert!(error.contains("/etc/systemd/system/k0sworker.service runs k0s with"), "{error}");
 
-    // Mounts cannot be removed from inside a container that got them from its host.
+    // A container cannot unmount the mounts that it has inherited from its host.
     let inside = machine.run(&format!("! unshare --user -r --mount {} reset 2>&1", k0s().display()));
     assert!(inside.contains("v stays mounted"), "{inside}");
     assert!(machine.at("k0s/bin").exists() && volume.join("precious").exists());
@@ -232,7 +232,7 @@ fn a_controller_has_system_users_until_the_reset(machine: &Machine) {
         assert_eq!(installed.lines().filter(is_user).count(), 1, "{name}: {installed}");
     }
     a_restore_in_place_keeps_the_service(machine);
-    // As a killed k0s leaves it.
+    // Leave a component's cgroup behind, as a killed k0s does.
     let group = component_group(machine);
     machine.run(&format!("mkdir {group}; echo 'spec: {{api: {{port: x}}}}' >/etc/k0s/k0s.yaml"));
     let said = machine.k0s("reset");
@@ -242,7 +242,7 @@ fn a_controller_has_system_users_until_the_reset(machine: &Machine) {
     machine.run(&format!("[ ! -e {group} ]"));
 }
 
-/// The commands find the directories and the configuration in the service.
+/// These commands take the directories and the configuration from the installed service.
 fn a_restore_in_place_keeps_the_service(machine: &Machine) {
     let archive = machine.at("k0s/saved");
     fs::write(&archive, include_bytes!("../../../conformance/fixtures/backup.tar.gz")).unwrap();

@@ -49,7 +49,7 @@ const CLUSTER: [&str; 17] = [
     "token invalidate abcdef",
     "token list",
 ];
-/// These commands need a running controller or witness too, where they have nothing to do and say so.
+/// These commands also need a running controller or witness. In this test they have nothing to do, and fail with the given text.
 const CLUSTER_REFUSES: [(&str, &str); 10] = [
     ("certificate cancel", "no rotation is in flight"),
     ("certificate drop-old", "no key was replaced"),
@@ -76,7 +76,7 @@ const BACKUPS: [&str; 11] = [
     "history show cm/a",
     "history undo cm/a --at=now",
 ];
-/// These commands have an answer of their own for each role, or lead from one situation to the next.
+/// These commands are tested one by one, because their output depends on the role or because they change the situation.
 const SEPARATE: [&str; 9] = [
     "config validate",
     "controller",
@@ -148,7 +148,7 @@ fn every_command_names_its_situation_and_its_advice_works() {
     worker.join(&controller.succeeds("token create"));
     let token = controller.succeeds("token create --role=controller");
 
-    // A machine that joins keeps starting for as long as the controller does not answer.
+    // A joining machine stays in the state "starting" for as long as the controller does not answer.
     controller.0.signal("STOP");
     witness.join(&token);
     is_starting(&witness);
@@ -181,7 +181,7 @@ fn every_command_names_its_situation_and_its_advice_works() {
     controller.all_succeed(&[&KEYS[..], &["history list"]].concat());
     an_upgrade_says_that_it_has_no_backup(&controller);
 
-    // Without its witness, the controller has no quorum and keeps starting.
+    // Without its witness, the controller has no quorum and stays in the state "starting".
     controller.0.start();
     until("the start", || controller.try_k0s("status").ok());
     controller.fails(&["kubectl get namespaces", "config edit", "token list"], IS_STARTING);
@@ -289,7 +289,7 @@ fn a_restored_cluster_becomes_a_service(controller: &Machine, machine: &Machine)
     let archive = controller.shell("ls $PWD/k0s_backup_*");
     fs::write(machine.0.dir().join("systemctl"), SYSTEMCTL).unwrap();
     machine.shell("install systemctl /usr/bin/systemctl; mkdir -p /run/systemd/system");
-    // The system users of a service may not enter the directory in which the programs were built.
+    // Copy the programs, because the service's system users cannot enter the directory in which they were built.
     let programs = "kube-apiserver kube-controller-manager kubectl";
     machine.shell(&format!(
         "mkdir bin; for name in {programs}; do cp -L {}/$name bin; done",
@@ -311,10 +311,10 @@ fn quoted(message: &str) -> &str {
     message.split('`').nth(1).expect(message)
 }
 
-/// A host with its own copy of k0s, which every user may run, and the wrong answers that it has given so far.
+/// A host with its own copy of k0s, which every user may run. The second field collects the wrong answers that k0s has given.
 struct Machine(Cluster, RefCell<Vec<String>>);
 
-/// The test goes on after a wrong answer, so that one run shows all of them.
+/// The test continues after a wrong answer and fails only here, so that one run shows all wrong answers.
 impl Drop for Machine {
     fn drop(&mut self) {
         let wrong = self.1.take();
@@ -330,7 +330,7 @@ impl Machine {
         fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o755)).unwrap();
         cluster.install_copy();
         cluster.use_default_storage();
-        // kube-controller-manager stays, because it signs the worker's certificate.
+        // kube-controller-manager stays enabled, because it signs the worker's certificate.
         cluster.arguments.push("--disable-components=kube-scheduler".to_owned());
         Machine(cluster, RefCell::default())
     }
@@ -342,7 +342,7 @@ impl Machine {
         self.0.start();
     }
 
-    /// Continues a paused k0s through its parent nsenter, which has paused itself with its child.
+    /// Resumes a k0s that was paused with SIGSTOP. Its parent, nsenter, has paused itself with its child, and must be resumed, too.
     fn resume(&self) {
         let status = fs::read_to_string(format!("/proc/{}/status", self.0.pid())).unwrap();
         let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap();
@@ -374,7 +374,7 @@ impl Machine {
         }
     }
 
-    /// Returns everything that a script prints, which must succeed.
+    /// Runs a script that must succeed, and returns everything that it prints.
     fn shell(&self, script: &str) -> String {
         self.try_shell(&format!("exec 2>&1; {script}")).unwrap_or_else(|error| panic!("{script}: {error}"))
     }
@@ -423,7 +423,7 @@ impl Machine {
         );
     }
 
-    /// Checks the answers for a user without permission. `of_controller` is the answer to the commands of a controller.
+    /// Checks the errors for a user without permission. `of_controller` is the expected error of the commands that need a controller.
     fn is_closed_to_others(&self, of_controller: &str) {
         const NOBODY: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
         for line in ANYWHERE {

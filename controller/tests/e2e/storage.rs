@@ -1,4 +1,4 @@
-//! The store of a controller changes its kind in place.
+//! A controller's data is converted in place from one storage to another.
 
 use std::process::Command;
 
@@ -15,12 +15,12 @@ pub fn a_store_on_sqlite_takes_an_object_and_has_no_members(cluster: &Cluster) {
     assert!(error_of(cluster.command(&["etcd", "member-list"])).contains("SQLite, which has no members"));
 }
 
-/// Goes on with the cluster of [`a_store_on_sqlite_takes_an_object_and_has_no_members`], after it was stopped.
+/// Continues with the cluster of [`a_store_on_sqlite_takes_an_object_and_has_no_members`], after it was stopped.
 pub fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_back(
     cluster: &mut Cluster,
 ) {
     cluster.run_api_alone_unless_long();
-    // The storage of upstream's default configuration.
+    // Upstream's default configuration names this storage.
     cluster.use_storage_of_config("etcd");
     cluster.start();
     cluster.wait_until_up();
@@ -46,7 +46,7 @@ pub fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_co
     cluster.wait_until_up();
     cluster.kubectl(&["get", "configmap", "before", "after"]);
 
-    // The disk fails. Nothing may go on without the datastore.
+    // Make the disk fail. k0s must exit, and no component may keep running without the datastore.
     std::fs::write(&fault, "sync 5 0").unwrap();
     cluster.try_kubectl(&["create", "configmap", "lost"]);
     assert_eq!(cluster.wait_until_ended().0.code(), Some(1), "{}", cluster.log());
@@ -59,9 +59,9 @@ pub fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_co
     cluster.kubectl(&["get", "configmap", "before", "after"]);
 }
 
-/// The life of a cluster of upstream's k0s, which keeps its etcd in the data directory, as far as the data is concerned.
+/// Reproduces the data of an upstream k0s cluster, which keeps its etcd in the data directory, and then takes that data over.
 #[test]
-fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
+fn the_data_of_a_real_etcd_is_taken_over_only_after_a_clean_stop() {
     let mut cluster = Cluster::new();
     cluster.run_api_alone_unless_long();
     let (client, peer) = (free_address().port(), free_address().port());
@@ -72,7 +72,7 @@ fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
         command.args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)]);
         command.args(["--listen-peer-urls", &url(peer), "--initial-advertise-peer-urls", &url(peer)]);
         command.arg(format!("--initial-cluster=default={}", url(peer)));
-        // It writes its database only when it is stopped, and its log at once, as always.
+        // With these flags etcd writes its database only when it is stopped. It still writes its WAL at once.
         command.args(["--backend-batch-interval=1h", "--backend-batch-limit=100000000"]);
         Process::start(&mut command, &cluster.dir().join("etcd.log"))
     };
@@ -82,7 +82,7 @@ fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
     cluster.start();
     cluster.wait_until_up();
     drop(running);
-    // The length of the outage is the subject.
+    // This sleep is deliberate: the test is about a long outage of etcd.
     std::thread::sleep(std::time::Duration::from_secs(testkit::effort::choose(20, 75)));
     let (running, back) = (etcd(&cluster), std::time::Instant::now());
     until("the restart", || cluster.log().contains("the external etcd is back").then_some(()));
@@ -94,14 +94,14 @@ fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
         error_of(cluster.command(&["etcd", "member-list"]))
             .contains("does not support external etcd cluster")
     );
-    // The record of a rotation is a Secret here.
+    // With an external etcd, k0s keeps the state of a rotation in a Secret.
     if testkit::effort::is_long() {
         crate::rotation::with_external_etcd(&mut cluster);
     }
     cluster.signal("TERM");
     assert!(cluster.wait_until_ended().0.success(), "{}", cluster.log());
 
-    // Killed: the log has more than the database.
+    // Dropping the process kills etcd, so its WAL has writes that its database lacks.
     drop(running);
     cluster.use_storage_of_config("etcd");
     let error = error_of(cluster.controller(&[]));

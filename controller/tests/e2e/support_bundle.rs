@@ -1,4 +1,4 @@
-//! Every kind of secret is planted where it belongs and in a log, and none is in a support bundle.
+//! Puts every kind of secret into its usual place and into a log, and checks that a support bundle contains none of them.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +13,7 @@ use testkit::process::run;
 /// A part of every planted password.
 const MARK: &str = "hush";
 
-/// Returns the names and the contents of the files.
+/// Logs the secrets, and checks that a new support bundle has none of them. Returns the names and contents of the bundle's files.
 fn without(machine: &Cluster, mut secrets: Vec<String>) -> String {
     let logs = machine.data_dir().join("logs");
     fs::create_dir_all(&logs).unwrap();

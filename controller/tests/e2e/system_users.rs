@@ -1,4 +1,4 @@
-//! A cluster of root on a machine that has the system users of k0s: the user of each process, the owner of each file.
+//! Root runs a cluster on a machine that has the system users of k0s. Checks the user of each process and the owner of each file.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,8 +14,8 @@ const API_SERVER: u32 = 64_001;
 const SCHEDULER: u32 = 64_002;
 const KONNECTIVITY: u32 = 64_003;
 
-/// The data directory as upstream k0s was observed to leave it, reduced to the parts of this release, with the differences of
-/// docs/reference/differences.md.
+/// The modes and owners in the data directory, as observed with upstream k0s. The list has only the files that our k0s writes, and includes
+/// the differences in docs/reference/differences.md.
 const EXPECTED: &str = "\
 755 root .
 644 root .k0s-data-dir
@@ -62,7 +62,7 @@ fn components_run_as_their_system_users_and_own_what_they_read() {
     {
         return;
     }
-    // The users exist only for this cluster: in a mount namespace with another /etc/passwd.
+    // The users exist only for this cluster, which runs in a mount namespace with its own /etc/passwd.
     let passwd_dir = tempfile::tempdir().unwrap();
     let passwd = passwd_dir.path().join("passwd");
     let accounts = fs::read_to_string("/etc/passwd").unwrap();
@@ -77,10 +77,10 @@ fn components_run_as_their_system_users_and_own_what_they_read() {
     let bind = format!("mount --bind {} /etc/passwd && exec \"$@\"", passwd.display());
     let mut cluster = Cluster::through(&["unshare", "--mount", "sh", "-c", &bind, "sh"]);
     cluster.use_executables_others_can_reach();
-    // Among them is no kubelet. The control plane runs all the same.
+    // These executables include no kubelet, so the worker role fails. The control plane must run anyway.
     cluster.arguments = ["--enable-worker", "--ignore-pre-flight-checks"].map(str::to_owned).into();
 
-    // The user of kube-apiserver could not make this directory.
+    // kube-apiserver's user could not create this directory itself, so k0s must do it.
     let audit_log = cluster.dir().join("audit/audit.log");
     let config = fs::read_to_string(cluster.config()).unwrap();
     let audited = format!("api: {{extraArgs: {{audit-log-path: {}}}, ", audit_log.display());
@@ -125,12 +125,12 @@ fn a_second_signal_does_not_wait(cluster: &mut Cluster) {
     cluster.signal("INT");
     let (status, took) = cluster.wait_until_ended();
     assert_eq!(status.code(), Some(1), "{}", cluster.log());
-    // It would have been given 20 seconds.
+    // Without the second signal, k0s would have waited 20 seconds for kube-apiserver.
     assert!(took < Duration::from_secs(10), "{took:?}");
     until("what was left to be killed", || cluster.processes().is_empty().then_some(()));
 }
 
-/// Mode, owner and path, without the run directory, the manifests, and the files of the database and the logs.
+/// Lists the mode, owner and path of each file, except the run directory, the manifests, and the files of the database and the logs.
 fn list(root: &Path, path: &Path, found: &mut Vec<String>) {
     let relative = path.strip_prefix(root).unwrap().to_str().unwrap();
     // Manifests appear a moment after the start.
@@ -138,7 +138,7 @@ fn list(root: &Path, path: &Path, found: &mut Vec<String>) {
         return;
     }
     let metadata = fs::symlink_metadata(path).unwrap();
-    // The system users' primary group is `nogroup`, as Debian's adduser makes them, and must not get any file.
+    // Debian's adduser gives system users the primary group `nogroup`. No file may belong to that group.
     assert_eq!(metadata.gid(), 0, "{relative}");
     let owner = match metadata.uid() {
         0 => "root",

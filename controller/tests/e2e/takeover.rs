@@ -1,6 +1,6 @@
-//! From the Go kine to ours: under a kube-apiserver that keeps running, and in a data directory of upstream's k0s.
+//! Replaces the Go kine with ours: under a kube-apiserver that keeps running, and in a data directory of upstream k0s.
 //!
-//! Needs, besides what the other tests need, the Go `kine` in `K0S_TEST_BIN_DIR`.
+//! This test also needs the Go `kine` in `K0S_TEST_BIN_DIR`.
 
 use std::collections::BTreeMap;
 use std::fs::{self};
@@ -15,7 +15,7 @@ use testkit::programs::bin_dir;
 use testkit::wait::until;
 use testkit::{effort, programs};
 
-/// Kinds of everything that the test makes.
+/// The kinds of all objects that the test creates.
 const KINDS: &str = "configmaps,secrets,leases,widgets,events";
 const DEFINITION: &str = r#"
 apiVersion: apiextensions.k8s.io/v1
@@ -34,22 +34,22 @@ spec:
 const MODE: u32 = 0o777;
 const NOBODY: u32 = 65534;
 
-/// Kind and name of objects, with uid and resource version, which identify the object and its state.
+/// Maps the kind and name of each object to its uid and resource version, which identify the object and its state.
 type Known = BTreeMap<String, (String, String)>;
 
-/// A kine, theirs or ours, as kube-apiserver's datastore.
+/// Returns the command that runs a kine, the Go one or ours, as kube-apiserver's datastore.
 fn kine(program: &Path, database: &Path, socket: &Path, more: &[&str]) -> Command {
     let mut command = Command::new(program);
     command
         .arg(format!("--endpoint=sqlite://{}?_journal=WAL&cache=shared", database.display()))
         .arg(format!("--listen-address=unix://{}", socket.display()))
-        // An idle watch resumes from its last progress notification: compactions must not be faster.
+        // An idle watch resumes from its last progress notification, so these must be more frequent than compactions.
         .args(["--metrics-bind-address=0", "--watch-progress-notify-interval=1s"])
         .args(more);
     command
 }
 
-/// As upstream's k0s starts it on kine, but with compactions every few seconds.
+/// Returns the command that runs kube-apiserver as upstream k0s does on kine, but with a compaction every few seconds.
 fn kube_apiserver(cluster: &Cluster, socket: &Path) -> Command {
     let pki = |file: &str| cluster.data_dir().join("pki").join(file).display().to_string();
     let mut command = Command::new(bin_dir().join("kube-apiserver"));
@@ -71,7 +71,7 @@ fn kube_apiserver(cluster: &Cluster, socket: &Path) -> Command {
     command
 }
 
-/// kine leaves its WAL behind when it is stopped.
+/// Copies the WAL, too, because kine leaves it behind when it is stopped.
 fn copy_database(from: &Path, to: &Path) {
     for suffix in ["", "-wal"] {
         let beside = |path: &Path| PathBuf::from(format!("{}{suffix}", path.display()));
@@ -99,7 +99,7 @@ fn objects() -> String {
         + &event("before")
 }
 
-/// An object that kube-apiserver stores with a lease.
+/// Returns the manifest of an Event, which kube-apiserver stores with a lease.
 fn event(name: &str) -> String {
     format!(
         "apiVersion: v1\nkind: Event\nmetadata: {{name: {name}}}\n\
@@ -151,13 +151,13 @@ fn etcdctl(socket: &Path, arguments: &[&str]) -> (bool, String) {
 }
 
 #[test]
-fn kube_apiserver_goes_on_when_kine_is_replaced_by_ours() {
+fn kube_apiserver_keeps_running_when_the_go_kine_is_replaced_by_ours() {
     let mut cluster = Cluster::new();
     let init = cluster.controller(&["--init-only"]).output().unwrap();
     assert!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
     let (database, socket) = (cluster.dir().join("state.db"), cluster.dir().join("kine.sock"));
     let log = |name: &str| cluster.dir().join(format!("{name}.log"));
-    // Otherwise the Go one compacts nothing before it has a thousand revisions.
+    // Without this flag, the Go kine compacts nothing until it has a thousand revisions.
     let mut theirs = kine(&bin_dir().join("kine"), &database, &socket, &["--compact-min-retain=0"]);
     let mut theirs = Process::start(&mut theirs, &log("go-kine"));
     until("the Go kine to listen", || socket.exists().then_some(()));
@@ -187,7 +187,7 @@ fn kube_apiserver_goes_on_when_kine_is_replaced_by_ours() {
     let kept = cluster.dir().join("kept.db");
     copy_database(&database, &kept);
     let mut ours = Process::start(&mut kine(&programs::kine(), &database, &socket, &[]), &log("kine"));
-    // The first requests may still meet connections to the one that is gone.
+    // The first requests may fail on stale connections to the Go kine.
     until("kube-apiserver to write again", || {
         cluster.try_kubectl(&["create", "configmap", "under-ours"]).status.success().then_some(())
     });
@@ -206,7 +206,7 @@ fn kube_apiserver_goes_on_when_kine_is_replaced_by_ours() {
     assert_eq!(what, wanted);
     assert!(events.is_sorted_by(|a, b| a.1 < b.1), "{events:?}");
     assert!(watch.is_running() && api_server.is_running(), "a client had to start again");
-    // A client that resumes from before the change gets the same events.
+    // A client that resumes from a revision before the replacement gets the same events.
     let again = format!("{}&timeoutSeconds=1", watch_path(&version));
     assert_eq!(delivered(&cluster.kubectl(&["get", "--raw", &again])), events);
 
@@ -222,7 +222,7 @@ fn kube_apiserver_goes_on_when_kine_is_replaced_by_ours() {
     a_data_directory_of_upstream_is_taken_over(&mut cluster, &kept, &before);
 }
 
-/// `<data>/db/state.db` is where upstream's k0s has kine's database: in kube-apiserver's directory, readable by all.
+/// Upstream k0s keeps kine's database in `<data>/db/state.db`. kube-apiserver's user owns the directory, and the file has mode 0644.
 fn a_data_directory_of_upstream_is_taken_over(cluster: &mut Cluster, database: &Path, before: &Known) {
     let directory = cluster.data_dir().join("db");
     let file = directory.join("state.db");

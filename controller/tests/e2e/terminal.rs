@@ -1,4 +1,4 @@
-//! The everyday commands on a terminal. `service` has those that need a service manager.
+//! The everyday commands on a terminal. `service` tests the commands that need a service manager.
 
 use std::fs;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use testkit::node::Cluster;
 use testkit::wait::until;
 
-/// Returns a line for a shell that runs `line` on a terminal with this many columns. The terminal has no input.
+/// Returns a shell command that runs `line` on a terminal with this many columns. The terminal has no input.
 pub fn on_terminal(columns: usize, line: &str) -> String {
     let inside = format!("stty cols {columns}; TERM=xterm {line}");
     format!(
@@ -15,7 +15,7 @@ pub fn on_terminal(columns: usize, line: &str) -> String {
     )
 }
 
-/// Returns what a command shows on a terminal of 60 columns, whether it succeeds or not. `variables` stand before the command.
+/// Returns what a command shows on a terminal of 60 columns, even if it fails. `variables` are shell assignments, such as `NO_COLOR=1`.
 fn shown(cluster: &Cluster, variables: &str, arguments: &[&str]) -> String {
     let command = cluster.command(arguments);
     let words =
@@ -67,7 +67,7 @@ fn the_status_begins_with_its_verdict(cluster: &Cluster) {
     assert_eq!(table, "COMPONENT       STATE  RESTARTS\nkube-apiserver  ready  0\n");
     assert!(cluster.k0s(&["status", "components"]).starts_with("healthProbes:"));
     assert!(shown(cluster, "", &["status", "-o", "json"]).starts_with("{\n"));
-    // The error quotes the name of the file as it is.
+    // The error contains the raw file name, so its control characters must be replaced for the terminal.
     let error = shown(cluster, "", &["config", "validate", "--config=/missing\x1b]0;title\x07"]);
     assert!(error.contains("/missing?]0;title?"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! A worker does not return to a CA that its cluster has replaced, and CAs with wrong dates are issued again.
+//! A worker does not trust a CA again that its cluster has replaced. CAs that have expired or are not yet valid are issued again.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use time::{Duration, OffsetDateTime};
 
 use crate::refusals::error_of;
 
-/// Writes a CA that is valid for a year. It begins `days` from now.
+/// Writes a CA that is valid for a year, starting `days` from now.
 fn write_ca(pki: &Path, name: &str, days: i64) {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, format!("kubernetes-{name}"));

@@ -1,4 +1,4 @@
-//! Machines replace their files by `k0s upgrade` and by Plans, and go back from files that do not work.
+//! Machines replace their k0s binary through `k0s upgrade` and through Plans, and roll back from binaries that do not work.
 
 use std::fs;
 use std::io::Write;
@@ -23,7 +23,7 @@ pub fn sha256(file: &Path) -> String {
     hex::encode(Sha256::digest(fs::read(file).unwrap()))
 }
 
-/// A file that passes every check before the switch, and then runs this command instead of a node.
+/// Writes a fake k0s that passes every check before an upgrade, but runs `command` when it is started as a node.
 pub fn broken(dir: &Path, name: &str, command: &str) -> PathBuf {
     let file = dir.join(name);
     fs::write(
@@ -35,7 +35,7 @@ pub fn broken(dir: &Path, name: &str, command: &str) -> PathBuf {
     file
 }
 
-/// This k0s with other bytes.
+/// Writes a working copy of this k0s that has another size and checksum.
 fn sound(dir: &Path) -> PathBuf {
     let file = dir.join("sound");
     fs::copy(k0s(), &file).unwrap();
@@ -92,7 +92,7 @@ pub fn description(status: &Value) -> String {
         .collect()
 }
 
-/// Annotates the Plan, and so the later ones that replace it.
+/// Annotates the Plan. The annotation also applies to later Plans, because applying them keeps it.
 pub fn annotate(cluster: &Cluster, annotation: &str) {
     cluster.kubectl(&[
         "annotate",
@@ -110,7 +110,7 @@ fn signal_of(cluster: &Cluster, machine: &str) -> Value {
     serde_json::from_str(object["metadata"]["annotations"][SIGNAL].as_str().unwrap()).unwrap()
 }
 
-/// Writes a signal as any account may that can change the machine's object, and returns the reason of its failure.
+/// Writes a signal, as any account that can edit the machine's object could. Returns the message with which the signal fails.
 fn failure_of(cluster: &Cluster, machine: &str, signal: &Value) -> String {
     cluster.kubectl(&["annotate", "--overwrite", machine, &format!("{SIGNAL}={signal}")]);
     until("the signal to fail", || {
@@ -126,7 +126,7 @@ fn a_signal_is_not_followed_twice(cluster: &Cluster) {
     assert_eq!(cluster.component("kube-apiserver"), api_server);
 }
 
-/// The node takes a file that a Plan names, but none that only its annotation names.
+/// A node runs a binary that a Plan names, but refuses one that only the node's own annotation names.
 pub fn only_a_plan_gives_a_node_a_file(controller: &Cluster, node: &str) {
     let (file, ran) = (controller.dir().join("program"), controller.dir().join("ran"));
     fs::write(&file, format!("#!/bin/sh\ntouch {}\n", ran.display())).unwrap();
@@ -149,7 +149,7 @@ fn outcome_of(cluster: &Cluster, id: &str, command: Value) -> (String, String) {
     (text(&status["state"]), text(&status["commands"][0]["description"]))
 }
 
-/// `forced` is a command of a Plan with `forceupdate` for the same file.
+/// `forced` is a Plan's command that installs the same file with `forceupdate`.
 fn the_installed_file_leaves_the_rollback_alone(cluster: &Cluster, file: &Path, forced: Value) {
     let rescue = || {
         let upgrade = cluster.data_dir().join("upgrade");
@@ -171,8 +171,8 @@ fn the_installed_file_leaves_the_rollback_alone(cluster: &Cluster, file: &Path, 
 }
 
 #[test]
-fn a_trial_goes_back_through_a_power_cut_and_on_a_full_disk() {
-    if !disk::is_possible("a_trial_goes_back_through_a_power_cut_and_on_a_full_disk") {
+fn a_trial_rolls_back_despite_a_power_cut_and_a_full_disk() {
+    if !disk::is_possible("a_trial_rolls_back_despite_a_power_cut_and_a_full_disk") {
         return;
     }
     let mut cluster = Cluster::new();
@@ -219,7 +219,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     cluster.wait_until_ready();
     cluster.kubectl(&["create", "configmap", "kept"]);
 
-    // Nothing is stopped for these.
+    // The following attempts must end without restarting any component.
     let api_server = cluster.component("kube-apiserver").unwrap().0;
     assert!(error_of(upgrade(&cluster, &exits, &["--sha256=00"])).contains("has the SHA-256"));
     assert!(error_of(upgrade(&cluster, &cluster.config(), &[])).contains("does not run on this machine"));
@@ -240,7 +240,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     assert_eq!(outcome_of(&cluster, "nobody", nobody).0, "IncompleteTargets");
     assert_eq!(cluster.component("kube-apiserver").unwrap().0, api_server);
 
-    // The next Plan ends a download that hangs.
+    // A new Plan cancels the hanging download of the previous Plan.
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut stalled = plan(&exits, "");
     stalled["platforms"] =
@@ -275,7 +275,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     assert!(cluster.wait_until_ended().0.success());
 }
 
-/// An archive that is complete as a tar file, and lacks the layer of its image.
+/// Returns an image bundle that is a valid tar file, but lacks the layer of its image.
 fn bundle_without_layer() -> Vec<u8> {
     let Image { manifest, blobs: [configuration, _] } = Image::new("lost");
     let mut listed = image::descriptor(image::MANIFEST_TYPE, &manifest);

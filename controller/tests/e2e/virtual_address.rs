@@ -1,4 +1,4 @@
-//! Controllers share an address through stops, kills, hangs and cut cables, and are replaced through their EtcdMember objects.
+//! Controllers keep a virtual IP available through stops, kills, hangs and network cuts, and are replaced by their EtcdMember objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,7 +14,7 @@ use crate::controllers::{join, on, start, until_healthy};
 
 pub const IPV4: &str = "10.177.0.100";
 pub const IPV6: &str = "fd00:177::100";
-/// Three controllers, their three successors, and a client.
+/// The number of the client's machine. Machines 1 to 3 are the controllers, and 4 to 6 are their replacements.
 pub const CLIENT: usize = 7;
 
 type Machines = BTreeMap<usize, Cluster>;
@@ -27,7 +27,7 @@ pub fn network() -> Network {
     network
 }
 
-/// A controller with these VRRP instances, and the ports of all others.
+/// Returns a controller with these VRRP instances. It has the default ports, like all the others.
 pub fn controller(network: &Network, machine: usize, instances: Value) -> Cluster {
     let mut cluster = on(network, machine);
     cluster.run_api_alone();
@@ -41,7 +41,7 @@ pub fn controller(network: &Network, machine: usize, instances: Value) -> Cluste
     cluster
 }
 
-/// IPv4 by multicast, and IPv6 by unicast.
+/// Returns two VRRP instances: IPv4 by multicast, and IPv6 by unicast.
 fn instances(machine: usize) -> Value {
     let own = |machine| format!("fd00:177::{machine}");
     let peers: Vec<_> = (1..CLIENT).filter(|peer| *peer != machine).map(own).collect();
@@ -51,7 +51,7 @@ fn instances(machine: usize) -> Value {
     ])
 }
 
-/// Waits until exactly one machine has the address, and is none of `not`.
+/// Waits until exactly one machine holds the address `shared` and that machine is not in `not`. Returns its number.
 pub fn holder(network: &Network, shared: &str, not: &[usize]) -> usize {
     until(&format!("one machine to hold {shared}, and none of {not:?}"), || {
         let holds = |machine: &usize| network.run(*machine, "ip -o address").contains(&format!(" {shared}/"));
@@ -60,7 +60,7 @@ pub fn holder(network: &Network, shared: &str, not: &[usize]) -> usize {
     })
 }
 
-/// The address of the API server that answers the client at a virtual address, with a certificate for that one.
+/// Requests the API at the virtual IP `shared`, verifying the certificate. Returns the real address of the API server that answered.
 pub fn answer(network: &Network, any: &Cluster, shared: &str) -> Option<String> {
     let mut curl = network.command(CLIENT);
     curl.args(["curl", "-sf", "--noproxy", "*", "--connect-timeout", "0.3", "--max-time", "2"]);
@@ -83,7 +83,7 @@ fn is_spread_over(network: &Network, any: &Cluster, shared: &str, servers: &[usi
     });
 }
 
-/// Returns the machine that had the address.
+/// Applies `accident` to the holder of the virtual IP, waits until the other controllers answer, and returns the former holder.
 fn the_api_answers_after(
     network: &Network,
     machines: &mut Machines,
@@ -169,7 +169,7 @@ fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() 
     let lost = the_api_answers_after(&network, &mut machines, "a stop", |_, lost| lost.signal("TERM"));
     machines.get_mut(&lost).unwrap().wait_until_ended();
 
-    // The first to be replaced is down.
+    // The first controller to be replaced is the one that is already stopped.
     let others = (1..=3).filter(|machine| *machine != lost);
     for (old, new) in [lost].into_iter().chain(others).zip(4..).take(effort::choose(2, 3)) {
         join_and_get_objects(&mut machines, new, if old == lost { lost % 3 + 1 } else { old });

@@ -34,7 +34,7 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
     assert!(error_of(machines[&WITNESS].controller(&[])).contains("cannot create a cluster"));
     start(&mut machines, 1);
     up(&mut machines, 1);
-    // The second controller joins with a token of the witness.
+    // The second controller joins with a token that the witness has created.
     for (machine, inviter) in [(WITNESS, 1), (2, WITNESS)] {
         let token = machines[&inviter].k0s(&["token", "create", "--role=controller", "--wait"]);
         join(&mut machines, machine, &token);
@@ -58,7 +58,7 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
 
     commands_work_or_name_the_controllers(&machines[&WITNESS]);
 
-    // Only the witness has the last writes of the leader.
+    // Cut off the other controller, so that only the leader and the witness get the last write. Then kill the leader.
     let first = leader(&machines[&1]);
     network.connect(3 - first, false);
     machines[&first].kubectl(&["create", "configmap", "unknown-to-the-other"]);
@@ -110,7 +110,7 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
     assert!(error_of(machines[&1].command(&["etcd", "leave"])).contains("The only active controller"));
 }
 
-/// The field as the configuration has it.
+/// Returns the text `k0sApiPort: PORT` from the machine's configuration.
 fn join_port_of(machine: &Cluster) -> String {
     let config = fs::read_to_string(machine.config()).unwrap();
     let field = &config[config.find("k0sApiPort").unwrap()..];

@@ -17,10 +17,10 @@ use super::site::{Role, Site};
 use crate::releases::version;
 use crate::scheduled::saved;
 
-/// A state to which a later step can go back.
+/// A state to which a later restore or undo can return.
 pub struct Checkpoint {
     pub archive: PathBuf,
-    /// The writes that the archive must have.
+    /// The names of the writes that the archive must contain.
     pub acknowledged: Vec<String>,
     /// A ConfigMap and a Secret with this name existed at `revision`, and were then deleted.
     pub deleted: String,
@@ -90,7 +90,7 @@ fn the_status_is_true(site: &Site, number: usize, shape: Shape) {
     }
 }
 
-/// Each controller writes, and all read that. So they use the same store.
+/// Each controller writes an object, and all controllers must see it. This proves that they use the same store.
 fn all_controllers_have_all_writes(site: &mut Site) {
     let controllers = site.with_role(Role::Controller);
     let mut expected = site.client.acknowledged();
@@ -110,7 +110,7 @@ fn create(node: &Cluster, kind: &[&str], name: &str) {
     node.kubectl(&[&["create"], kind, &[name, &format!("--from-literal=name={name}")]].concat());
 }
 
-/// The ConfigMaps and Secrets whose content is right. The list fails if any Secret of the cluster is unreadable.
+/// Returns the names of the ConfigMaps and Secrets that have the expected content. Fails if any Secret of the cluster is unreadable.
 pub fn names(node: &Cluster) -> BTreeSet<String> {
     let listed = node.kubectl_json(&["get", "configmaps,secrets", "--all-namespaces"]);
     let name_of = |object: &Value| {

@@ -12,21 +12,21 @@ use kube::api::PostParams;
 use serde_json::json;
 use testkit::node::network::Network;
 
-/// An error or a timeout leaves the outcome open, and the next write has another name.
+/// The time limit of a write. After an error or a timeout the object may or may not exist, so the next write uses a new name.
 const WRITE_MAX: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
 pub struct Server {
     pub url: String,
-    /// It is read again after each failure, because a rotation replaces it.
+    /// The client reads this file again after each failure, because a rotation replaces it.
     pub kubeconfig: PathBuf,
 }
 
 #[derive(Default)]
 pub struct Shared {
     pub servers: Mutex<Vec<Server>>,
-    /// Names in the order of their writes. Each object's field `name` has its own name. The lock is held during a write.
+    /// The acknowledged names, in the order of their writes. Each object also has its name in `data.name`. The lock is held during a write.
     pub acknowledged: tokio::sync::Mutex<Vec<String>>,
     is_over: AtomicBool,
 }
@@ -64,7 +64,7 @@ async fn write(shared: &Shared) {
     let mut client = None;
     for number in (0..).take_while(|_| !shared.is_over.load(Ordering::Relaxed)) {
         tokio::time::sleep(PAUSE).await;
-        // It also changes the controller now and then while all is well.
+        // Switch to another controller after a failure, and also now and then without one.
         if client.is_none() || number % 7 == 0 {
             let servers = shared.servers.lock().unwrap().clone();
             client = connect(servers.get(number % servers.len().max(1))).await;

@@ -1,7 +1,8 @@
 //! Makes each step of an operation fail in turn, follows the advice of the messages, and checks that the cluster recovers.
 //!
-//! `os/fault.rs` in the product marks the steps, and lets each fail once: by a kill of the process, or by an error. So a test repeats its
-//! operation until no step fails any more. Meanwhile it restarts every k0s that ends, as a service manager does.
+//! `os/fault.rs` in the product marks the steps, and makes each step fail once, either by killing the process or by returning an error. A
+//! test therefore repeats its operation until no step fails any more. Meanwhile it restarts every k0s that exits, as a service manager
+//! does.
 
 pub mod moves;
 pub mod restores;
@@ -27,11 +28,11 @@ pub enum Kind {
     Error,
 }
 
-/// The failures of one kind, in one operation, on one machine.
+/// Injects failures of one kind into one operation on one machine.
 struct Faults {
     kind: Kind,
     order_file: PathBuf,
-    /// It has a file for each step that has failed.
+    /// A directory with one file for each step that has failed.
     failed: PathBuf,
     noted: BTreeSet<String>,
 }
@@ -66,7 +67,7 @@ impl Faults {
         !new.is_empty()
     }
 
-    /// Runs a command in which at most one step fails. Returns `None` if none did and the command succeeded, and otherwise its outcome.
+    /// Runs a command and lets at most one step fail. Returns the command's outcome, or `None` if no step failed and the command succeeded.
     fn run(&mut self, site: &mut Site, machine: usize, arguments: &[&str]) -> Option<Outcome> {
         self.arm();
         let mut has_failed = false;
@@ -88,10 +89,10 @@ impl Faults {
     }
 }
 
-/// The output of a command that has succeeded, or of one that has failed.
+/// The output of a command: `Ok` if it succeeded, and `Err` if it failed.
 type Outcome = Result<String, String>;
 
-/// One controller on raft. `None` if this machine cannot run the test.
+/// Starts one controller on raft. Returns `None` if this machine cannot run the test.
 fn site() -> Option<Site> {
     let seed = effort::seed(1);
     host::is_possible(std::thread::current().name().unwrap())
@@ -102,7 +103,7 @@ fn run(site: &mut Site, machine: usize, arguments: &[&str]) -> Outcome {
     run_watching(site, machine, arguments, |_| {})
 }
 
-/// `watch` is called again and again while the command runs, each time before any k0s is restarted.
+/// Calls `watch` repeatedly while the command runs. After each call, restarts every k0s that has exited.
 fn run_watching(
     site: &mut Site,
     machine: usize,
@@ -139,12 +140,12 @@ fn wait_until_ready(site: &mut Site) {
     });
 }
 
-/// The commands that a message quotes, without `k0s`.
+/// Returns the k0s commands that a message quotes in backticks, without the word `k0s`.
 fn advice(message: &str) -> Vec<&str> {
     message.split('`').skip(1).step_by(2).filter_map(|quoted| quoted.strip_prefix("k0s ")).collect()
 }
 
-/// Runs the commands that the last line of an error quotes. `own` are those that the caller takes care of.
+/// Runs the commands that the last line of an error quotes, except those in `own`, which the caller handles.
 fn follow_advice(site: &mut Site, machine: usize, outcome: &Outcome, own: &[&str]) {
     let Err(said) = outcome else { return };
     for command in advice(said.lines().last().unwrap_or_default()) {

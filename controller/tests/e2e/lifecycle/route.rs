@@ -1,4 +1,4 @@
-//! The steps of the walks, chosen on a model of the cluster. Nothing here does I/O.
+//! Chooses the steps of the walks, using a model of the cluster. Nothing here does I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -89,7 +89,7 @@ pub struct Step {
     pub operation: Operation,
     pub before: Shape,
     pub after: Shape,
-    /// Set if a documented precondition fails. The refusal must contain one of these phrases.
+    /// Set if the step violates a documented precondition. The refusal must then contain one of these phrases.
     pub refusal: Option<&'static [&'static str]>,
 }
 
@@ -174,12 +174,12 @@ pub fn random(seed: u64, length: usize) -> Vec<Step> {
 
 type Pair = (Operation, Operation);
 
-/// The number of the two steps that are carried out.
+/// Counts how many of the two steps are carried out and not refused.
 fn worth(first: &Step, second: &Step) -> usize {
     [first, second].into_iter().filter(|step| step.refusal.is_none()).count()
 }
 
-/// Each pair of operations, with the highest worth that it has in any shape of the cluster.
+/// Returns each ordered pair of operations, with its highest [`worth`] in any reachable shape of the cluster.
 fn pairs() -> BTreeMap<Pair, usize> {
     let mut pairs = BTreeMap::new();
     let mut seen = BTreeSet::from([START]);
@@ -196,8 +196,8 @@ fn pairs() -> BTreeMap<Pair, usize> {
     pairs
 }
 
-/// Walks that together contain every ordered pair of operations. An operation of a pair is refused only if it always is in that pair.
-/// The walks are the same for every seed, so they can run on different days.
+/// Returns walks that together contain every ordered pair of operations. A refused step counts for a pair only if no shape of the cluster
+/// lets more of that pair run. The walks do not depend on the seed, so they can run on different days.
 pub fn covering() -> Vec<Vec<Step>> {
     let mut missing = pairs();
     let mut walks = Vec::new();
@@ -218,7 +218,7 @@ fn covers(first: &Step, second: &Step, pair: Pair, best: usize) -> bool {
     pair == (first.operation, second.operation) && worth(first, second) == best
 }
 
-/// The fewest steps that end with a missing pair.
+/// Returns the shortest sequence of steps after `last` that ends with a missing pair.
 fn way_to_a_pair(last: Option<Step>, missing: &BTreeMap<Pair, usize>) -> Vec<Step> {
     let missing_after = |operation| missing.keys().filter(|pair| pair.0 == operation).count();
     let mut seen = BTreeSet::new();
@@ -227,7 +227,7 @@ fn way_to_a_pair(last: Option<Step>, missing: &BTreeMap<Pair, usize>) -> Vec<Ste
         let way: Vec<Step> = ways.pop_front().expect("every shape can be reached from every other");
         let previous = way.last().copied().or(last);
         let mut steps = previous.map_or(START, |previous| previous.after).steps();
-        // So the walk rarely comes to an operation whose pairs are all done.
+        // Prefer operations that begin many missing pairs, so that the walk rarely reaches one whose pairs are all covered.
         steps.sort_by_key(|step| std::cmp::Reverse(missing_after(step.operation)));
         for step in steps {
             let longer = [&way[..], &[step]].concat();

@@ -22,7 +22,7 @@ use super::client::{Client, Server};
 use super::route::MACHINES_MAX;
 use crate::controllers::on;
 
-/// Every machine has a network of its own, so all use the default.
+/// Every machine has its own network namespace, so all can use the default port.
 const API_PORT: u16 = 6443;
 const CLIENT_MACHINE: usize = MACHINES_MAX + 1;
 
@@ -35,21 +35,21 @@ pub enum Role {
 pub struct Machine {
     pub node: Cluster,
     pub role: Role,
-    /// The binary that it should run.
+    /// The binary that this machine should run.
     pub binary: PathBuf,
-    /// The binary to which it can roll back.
+    /// The binary to which this machine can roll back.
     pub previous: Option<PathBuf>,
 }
 
 pub struct Site {
     pub client: Client,
-    /// By their number in the network. The first controller is number 1, and never leaves.
+    /// The machines, by their number in the network. The first controller is number 1, and never leaves.
     pub machines: BTreeMap<usize, Machine>,
     /// `spec.storage` of all machines.
     pub storage: Value,
-    /// The databases of all moves. They outlive the machines.
+    /// The database servers that moves have used. They are dropped after the machines.
     pub databases: Vec<Database>,
-    /// A rotation of the CAs waits for `drop-old`.
+    /// True while a rotation of the CAs waits for `drop-old`.
     pub is_rotating: bool,
     pub random: StdRng,
     pub dir: Dir,
@@ -88,7 +88,7 @@ impl Site {
         self.transcript.borrow_mut().push(line);
     }
 
-    /// Notes something that is typed on a machine.
+    /// Adds a command on this machine to the transcript.
     pub fn typed(&self, machine: usize, words: &[&str]) {
         self.note(format!("{}$ {}", host_name(machine), shlex::try_join(words.iter().copied()).unwrap()));
     }
@@ -119,7 +119,7 @@ impl Site {
         *self.with_role(Role::Controller).choose(&mut self.random).unwrap()
     }
 
-    /// Prepares a machine with the release of the first one, and returns its number.
+    /// Prepares a machine with the same release as the first controller, and returns its number.
     pub fn add(&mut self, role: Role) -> usize {
         let number = (1..=MACHINES_MAX).find(|number| !self.machines.contains_key(number)).unwrap();
         let mut node = on(&self.network, number);
@@ -178,7 +178,7 @@ impl Site {
         }
     }
 
-    /// The machines whose k0s has ended although nobody has stopped it.
+    /// Returns the machines whose k0s has exited although the test did not stop it.
     pub fn ended(&self) -> Vec<usize> {
         let has_ended = |machine: &&usize| {
             let stat = fs::read_to_string(format!("/proc/{}/stat", self.node(**machine).pid())).unwrap();
@@ -187,7 +187,7 @@ impl Site {
         self.running.iter().filter(has_ended).copied().collect()
     }
 
-    /// Starts k0s again where it has ended, and does not wait until it is ready.
+    /// Starts k0s again on machines where it has exited, and does not wait until it is ready.
     pub fn restart(&mut self, machines: &[usize]) {
         for machine in machines {
             let (status, _) = self.machine(*machine).node.wait_until_ended();
@@ -209,7 +209,7 @@ impl Site {
         self.running.remove(&machine);
     }
 
-    /// A command of k0s, which is noted in the transcript.
+    /// Builds a k0s command, and adds it to the transcript.
     pub fn command(&self, machine: usize, arguments: &[&str]) -> Command {
         self.typed(machine, &[&["k0s"], arguments].concat());
         match arguments {
@@ -218,7 +218,7 @@ impl Site {
         }
     }
 
-    /// The standard output of a command, or its error.
+    /// Runs a k0s command. Returns its standard output if it succeeds, and otherwise all that it printed as the error.
     pub fn try_k0s(&self, machine: usize, arguments: &[&str]) -> Result<String, String> {
         result_of(&self.command(machine, arguments).output().unwrap())
     }

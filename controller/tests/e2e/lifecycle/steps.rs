@@ -1,6 +1,7 @@
 //! Carries out each operation as the manual describes it.
 //!
-//! A rotation of the CAs stays in flight during the next step. That step must be refused exactly if the gate's table says so.
+//! A rotation of the CAs stays unfinished during the next step.
+//! That step must be refused if and only if the table in `docs/reference/operations.md` says so.
 
 use std::fs;
 
@@ -25,7 +26,7 @@ type Outcome = Result<(), String>;
 
 pub fn take(site: &mut Site, step: &Step, earlier: &Checkpoint) -> Checkpoint {
     if site.is_rotating && is_refused_during_a_rotation(step.operation) {
-        // A repeated command only watches the rotation in flight.
+        // A second `certificate rotate` is not refused: it only waits for the current rotation.
         if step.operation != Operation::RotateCas {
             let refusal = attempt(site, step, earlier).expect_err("the gate must refuse it");
             assert!(
@@ -77,7 +78,7 @@ fn attempt(site: &mut Site, step: &Step, earlier: &Checkpoint) -> Outcome {
         Operation::Leave => return leave(site, step),
         Operation::Upgrade => return upgrade(site),
         Operation::RollBack => return roll_back(site),
-        // A move that must be refused leaves the storage as it is, so its target is not in the step.
+        // A refused move keeps the storage, so `step.after` does not name its target.
         Operation::Move if step.refusal.is_some() => {
             return move_to(site, step.before.storage, Storage::Postgres);
         }
@@ -206,7 +207,7 @@ fn drop_old_keys(site: &mut Site) {
     site.is_rotating = false;
 }
 
-/// The arguments of a move, and `spec.storage` after it. `options` are those of a new database server.
+/// Returns the arguments of a move to `storage`, and `spec.storage` after it. `options` are passed to a new database server.
 pub fn target(site: &mut Site, storage: Storage, options: &str) -> (Vec<String>, serde_json::Value) {
     let mut arguments = vec!["datastore".to_owned(), "move".to_owned(), format!("--to={storage}")];
     let mut section = json!({"type": storage.to_string()});
@@ -237,13 +238,13 @@ pub fn follow_the_move(site: &mut Site, from: Storage, section: serde_json::Valu
     }
 }
 
-/// The cancel is typed as soon as the move has reached a stage. If it comes after the switch, the cluster moves back.
+/// Cancels a move as soon as it has reached a random stage. If the cancellation comes after the switch, moves the cluster back.
 fn cancel_a_move(site: &mut Site, storage: Storage) -> Outcome {
     let controller = site.any_controller();
     let stage = *["checking all controllers", "filling the new store", "comparing the stores"]
         .choose(&mut site.random)
         .unwrap();
-    // Each connection takes a second, or a move of so little data would end before the cancel.
+    // Delay each connection by a second. Otherwise a move of so little data would finish before it can be cancelled.
     let (arguments, section) = target(site, Storage::Postgres, "-c post_auth_delay=1");
     let log = site.dir.path().join("move.log");
     fs::write(&log, "").unwrap();
@@ -317,7 +318,7 @@ fn undo(site: &mut Site, controller: usize, earlier: &Checkpoint) {
     site.client.shared.acknowledged.blocking_lock().push(earlier.deleted.clone());
 }
 
-/// Any number of machines, also a majority or all.
+/// Kills and restarts a random number of machines, which may be a majority or all of them.
 fn kill(site: &mut Site) {
     let mut machines = site.all();
     machines.shuffle(&mut site.random);

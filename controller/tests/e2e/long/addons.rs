@@ -12,7 +12,7 @@ use crate::releases::Site;
 
 const LOAD_BALANCER: &str = include_str!("../../../../docs/operating/load-balancer.md");
 const STORAGE_CLASS: &str = include_str!("../../../../docs/operating/storage-class.md");
-/// Our command for cert-manager has neither the check of the API nor the controller's health port.
+/// Our build of cert-manager lacks the startup API check and the controller's health port, so the values disable both.
 const CERTIFICATES: &str = "
 apiVersion: helm.k0sproject.io/v1beta1
 kind: Chart
@@ -29,7 +29,7 @@ kind: Certificate
 metadata: {name: web}
 spec: {secretName: web, commonName: web.test, issuerRef: {name: own}}
 ";
-/// Serves its certificate from its volume, at the address of a load balancer.
+/// A pod that copies its certificate to its volume and serves it from there, behind a Service of type LoadBalancer.
 const WEB: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -62,7 +62,7 @@ fn a_pod_serves_an_issued_certificate_from_a_volume_through_a_load_balancer() {
         return;
     }
     let built = PathBuf::from(std::env::var_os("K0S_TEST_ADDONS").expect("run make test-long PART=addons"));
-    // The controller runs no pods, so it reaches the webhooks through konnectivity, and is a client from outside.
+    // The controller runs no pods, so it reaches the webhooks through konnectivity. It also acts as the client outside the cluster.
     let site = Site::new(&["controller-1", "worker-1", "worker-2"], |machine| {
         machine.has_konnectivity = true;
         symlink(built.join("images.tar"), machine.data_dir().join("images/addons.tar")).unwrap();

@@ -50,7 +50,7 @@ kind: PodDisruptionBudget
 metadata: {name: app}
 spec: {minAvailable: 1, selector: {matchLabels: {app: app}}}
 ---
-# Its replacement comes back to the cordoned node.
+# The replacement of this pod is scheduled on the cordoned node again.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: operator}
@@ -65,7 +65,7 @@ spec:
       containers: [{name: app, image: 'k0s.test/tools:1', command: [sleep, '1000000']}]
 ";
 
-/// Stops the writer also when the test fails.
+/// Stops the clients when it is dropped, so that they also stop if the test fails.
 struct Stop<'a>(&'a AtomicBool);
 
 impl Drop for Stop<'_> {
@@ -74,7 +74,7 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// A path that `make test-long PART=plan` provides.
+/// Returns the path in a variable that `make test-long PART=plan` sets, or `None` if the test cannot run.
 fn given(variable: &str) -> Option<PathBuf> {
     let (path, test) = (std::env::var_os(variable), std::thread::current().name()?.to_owned());
     let is_possible = requirement::is_met(path.is_some(), variable, &test) && host::is_possible(&test);
@@ -96,10 +96,10 @@ fn site(file: &Path, bundle: &Path, prepare: impl Fn(&mut Cluster)) -> Site {
     site
 }
 
-/// Fails if a write or a request to the web server does during `work`.
+/// Runs `work`, and fails if any write or any request to the web server fails meanwhile.
 fn under_load(site: &Site, work: impl FnOnce()) {
     let (stop, machines) = (AtomicBool::new(false), &site.machines);
-    // A client that knows all controllers, as the kubelets do.
+    // The writer tries each controller in turn, as a kubelet does.
     let write = |n: &usize| {
         let body = json!({"metadata": {"name": format!("write-{n}")}});
         machines[..3].iter().any(|controller| {
@@ -141,7 +141,7 @@ fn in_tags(release: &str) -> String {
     format!("-{}-", release.split_once('+').unwrap().1)
 }
 
-/// Our images under the names that an earlier release gives its own.
+/// Writes a bundle with the current images, renamed to the image names that the release `old` expects.
 fn bundle_of_release(old: &Path, file: &Path) {
     let release = version(old);
     // The images of `+k0s.100` have the k0s project's names. Later releases put their number into the tag.
@@ -213,7 +213,7 @@ fn an_earlier_release_takes_this_one_and_comes_back_from_bad_ones() {
 #[test]
 fn the_next_minor_release_can_be_taken_back_until_all_controllers_have_it() {
     const REMOVED: &str = "storage.k8s.io/v1beta1";
-    // It has k0s, its programs and its images.
+    // This directory has the earlier release's k0s, programs and images.
     let Some(earlier) = given("K0S_TEST_EARLIER_MINOR") else { return };
     let site = site(&earlier.join("k0s"), &earlier.join(BUNDLE), |machine| {
         machine.use_programs(&earlier);
@@ -240,7 +240,7 @@ fn the_next_minor_release_can_be_taken_back_until_all_controllers_have_it() {
         );
         let status = run_plan(first, "skew", json!([images(&bin_dir().join(BUNDLE)), workers]));
         assert!(description(&status).contains("upgrade all controllers first"), "{status}");
-        // The failed Plan takes its bundle with it.
+        // A failed Plan removes the bundle that it has delivered.
         let bundle = site.machines[3].data_dir().join("images").join(BUNDLE);
         until("the bundle to be removed", || (!bundle.exists()).then_some(()));
         assert_eq!(run_plan(first, "images", json!([images(&bin_dir().join(BUNDLE))]))["state"], "Completed");

@@ -1,4 +1,4 @@
-//! Two nodes are broken in the ways of `breakages.yaml`, one at a time. `K0S_TEST_BREAKAGES` chooses some by a regular expression.
+//! Applies the faults of `breakages.yaml` to two nodes, one at a time. `K0S_TEST_BREAKAGES` selects faults by a regular expression.
 
 use std::fs;
 use std::time::Instant;
@@ -19,7 +19,7 @@ const PROFILE: &str =
 #[serde(deny_unknown_fields)]
 struct Breakage {
     name: String,
-    /// The machine of both scripts is the worker, unless this is set.
+    /// If set, the scripts `cause` and `repair` run on the controller instead of the worker.
     #[serde(default)]
     on_controller: bool,
     cause: String,
@@ -27,7 +27,7 @@ struct Breakage {
     /// The worker's k0s is restarted after the repair, if this is set.
     #[serde(default)]
     restarts: bool,
-    /// Regular expressions for a failed probe as `PROBE SUBJECT: CAUSE`, and for the status of either machine.
+    /// Regular expressions. `check` must match a failed probe (`PROBE SUBJECT: CAUSE`), and `status` the status of either machine.
     check: String,
     status: Option<String>,
 }
@@ -159,12 +159,12 @@ fn fifty_checks_in_a_row_pass_and_a_killed_one_leaves_nothing() {
 }
 
 #[test]
-fn a_strict_cluster_passes_and_gets_a_lost_bridge_back() {
-    if !host::is_possible("a_strict_cluster_passes_and_gets_a_lost_bridge_back") {
+fn a_lost_bridge_is_repaired_and_the_check_passes_with_policy_and_quota() {
+    if !host::is_possible("a_lost_bridge_is_repaired_and_the_check_passes_with_policy_and_quota") {
         return;
     }
     let nodes = Nodes::start();
-    // Until its next sync, kube-router masquerades what pods send to the new node, so no policy knows them.
+    // Until its next sync, kube-router masquerades traffic from pods to the new node, so network policies cannot match those pods.
     nodes.run(true, "kc delete pods -l k8s-app=kube-router --field-selector spec.nodeName=controller");
     nodes.run(false, "ip link delete kube-bridge");
     until("the repair", || nodes.worker.log().contains("kube-bridge was deleted").then_some(()));

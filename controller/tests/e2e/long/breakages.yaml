@@ -1,6 +1,6 @@
 # Faults of a running cluster, most with the public bug report of k0s, k3s or RKE2 that describes the symptom.
 # Scripts run in the machine's data directory. `kc` is kubectl in kube-system.
-# The manual's page on `k0s check` says why those without `status` cannot be seen there.
+# The manual's page on `k0s check` says why `k0s status` cannot show the faults that have no `status` field.
 
 - name: cni-plugin # k0sproject/k0s#582
   cause: mv /opt/cni/bin/bridge /opt
@@ -73,7 +73,7 @@
 
 - name: routes-lost # k3s-io/k3s#3006
   cause: |
-    # As a network manager does. kube-router adds a lost route again.
+    # Delete the route repeatedly, as a network manager does, because kube-router adds a lost route again.
     while sleep 0.01; do ip route flush 10.244.0.0/24; done >/dev/null 2>&1 &
     echo $! >/run/manager
   repair: kill $(cat /run/manager)

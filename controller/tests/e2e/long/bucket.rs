@@ -1,4 +1,4 @@
-//! Three controllers save to a real S3 server, through the loss of the bucket and of the uploader, and through a rotation of the keys.
+//! Three controllers back up to a real S3 server, through an outage of the bucket, the loss of the uploader and a rotation of the keys.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,11 +15,11 @@ use crate::controllers::{join, on, start};
 use crate::refusals::error_of;
 use crate::scheduled::{PASSWORD, config_maps, saved, until_status, write};
 
-const TEST: &str = "a_cluster_comes_back_from_a_bucket_with_its_secrets";
+const TEST: &str = "a_cluster_is_restored_from_a_bucket_with_its_secrets";
 const SERVER: usize = 5;
 
 #[test]
-fn a_cluster_comes_back_from_a_bucket_with_its_secrets() {
+fn a_cluster_is_restored_from_a_bucket_with_its_secrets() {
     let is_installed = Command::new("minio").arg("--version").output().is_ok();
     if !disk::is_possible(TEST)
         || !requirement::is_met(is_installed, "minio (conda-forge: minio-server)", TEST)
@@ -65,7 +65,7 @@ fn a_cluster_comes_back_from_a_bucket_with_its_secrets() {
     log_in("the-right-key");
     machines.get_mut(&1).unwrap().wait_until_up();
     machines[&1].kubectl(&["create", "secret", "generic", "login", "--from-literal=password=hunter2"]);
-    // Archives of several parts.
+    // This file makes each archive large enough for a multipart upload.
     let large: Vec<u8> = (0..6 << 20).map(|_| rand::random()).collect();
     fs::create_dir_all(machines[&1].data_dir().join("charts")).unwrap();
     fs::write(machines[&1].data_dir().join("charts/large"), large).unwrap();
@@ -74,7 +74,7 @@ fn a_cluster_comes_back_from_a_bucket_with_its_secrets() {
     (2..=3).for_each(|machine| machines.get_mut(&machine).unwrap().wait_until_up());
     saved(&machines[&2], "first");
 
-    // A rotation goes on without its command, and without a controller.
+    // A rotation must continue after its command is killed, and after a controller is lost.
     let keys_of = |cluster: &Cluster| cluster.k0s(&["secrets-encrypt", "status"]);
     let rotation = Process::start(
         &mut machines[&2].command(&["secrets-encrypt", "rotate"]),

@@ -1,4 +1,4 @@
-//! Charts from a real registry, with operations that the leader does not survive.
+//! Installs charts from a real registry, and kills the leader in the middle of Helm operations.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use testkit::{disk, requirement};
 use crate::charts::{apply, change, chart, deployed, helm, package, text_of};
 use crate::controllers::{join, on, start};
 
-/// `hook` names the step that never ends: there is no node for its pod.
+/// The value `hook` names a Helm hook that never finishes, because there is no node for its pod.
 const APP: &str = r#"
 {apiVersion: v1, kind: ConfigMap, metadata: {name: app}, data: {text: {{ .Values.text | quote }}}}
 {{- if .Values.hook }}
@@ -26,7 +26,7 @@ spec: {template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]
 {{- end }}
 "#;
 
-/// Debian's registry, with the certificate of the API server. It wants a client certificate of the cluster's CA.
+/// Starts Debian's registry with the API server's certificate. It requires a client certificate from the cluster's CA.
 fn registry(cluster: &Cluster, address: &str) -> Process {
     let pki = |file: &str| cluster.data_dir().join("pki").join(file);
     let tls =
@@ -89,7 +89,7 @@ fn a_release_survives_the_loss_of_the_leader_at_each_step() {
         until(hook, || {
             machines[&1].try_kubectl(&["-n", "shop", "get", "job", hook]).status.success().then_some(())
         });
-        // After a short absence a controller leads again. The last one stays away.
+        // A leader that restarts quickly becomes the leader again. In the last round it stays down, so another controller takes over.
         let lost = leader(&machines);
         machines.get_mut(&lost).unwrap().kill();
         if hook != "post-upgrade" {

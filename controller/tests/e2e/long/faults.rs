@@ -1,6 +1,6 @@
 //! Each step of a move, a rotation, an upgrade and a restore fails in turn. `xtask/test/long-parts.sh` lists each module as a part.
 
-/// Makes a module with two tests: in one the process is killed at each step, and in the other each step returns an error.
+/// Defines a module with two tests: in one the process is killed at each step, and in the other each step returns an error.
 macro_rules! at_every_step {
     ($name:ident, $test:expr) => {
         mod $name {

@@ -1,4 +1,4 @@
-//! `make run` on a machine whose file server and registry are another machine. These have our builds, in the makers' layout.
+//! Tests `make run` with a file server and a registry on another machine. They serve our builds at the paths of the official downloads.
 
 use std::fs;
 use std::path::Path;
@@ -33,7 +33,7 @@ const PUBLISH: &str = r#"
 "#;
 const SETTINGS: &str = "ip -brief address; ip route; cat /proc/sys/net/ipv4/ip_forward";
 
-/// Puts each image of a bundle where a registry has the one of `names` with the same last part.
+/// Stores each image of a bundle at a registry's paths below `root`, under the entry of `names` that has the same last component.
 fn push(root: &Path, bundle: &str, names: &[String]) {
     run(Command::new("tar").arg("-xf").arg(bin_dir().join(bundle)).current_dir(root));
     let index: Value = serde_json::from_slice(&fs::read(root.join("index.json")).unwrap()).unwrap();
@@ -56,7 +56,7 @@ fn push(root: &Path, bundle: &str, names: &[String]) {
     }
 }
 
-/// Stops the cluster also when the test fails.
+/// Stops the cluster when it is dropped, so that it also stops if the test fails.
 struct Running(std::process::Child);
 
 impl Drop for Running {
@@ -118,8 +118,8 @@ fn a_pulled_web_server_answers(programs: &str, prepare: impl FnOnce(&Path, &mut 
 }
 
 #[test]
-fn a_cluster_of_built_programs_pulls_what_its_machine_can() {
-    if host::is_possible("a_cluster_of_built_programs_pulls_what_its_machine_can") {
+fn a_cluster_of_built_programs_pulls_from_its_machines_network() {
+    if host::is_possible("a_cluster_of_built_programs_pulls_from_its_machines_network") {
         a_pulled_web_server_answers("built", |_, _| {});
     }
 }

@@ -1,5 +1,5 @@
-//! A control plane as k0smotron hosts it: in a container without privileges whose data directory is lost at every start, on an external
-//! etcd, with the keys of Cluster API, and behind an ingress that chooses by the name in TLS.
+//! A control plane as k0smotron hosts it. It runs in an unprivileged container that loses its data directory at every start. It uses an
+//! external etcd and the keys of Cluster API, and sits behind an ingress that routes by the TLS server name.
 
 use std::fs;
 use std::io;
@@ -17,7 +17,7 @@ use testkit::wait::until;
 use crate::programs::field;
 
 const NAME: &str = "api.tenant.test";
-/// The machine of etcd and of the ingress. Each of the others is one life of the pod.
+/// The machine that runs etcd and the ingress. Each of the other machines is one incarnation of the pod.
 const MANAGEMENT: usize = 1;
 const CAPABILITIES: &str = "-all,+chown,+dac_override,+fowner,+fsetid,+kill,+setgid,+setuid,+setpcap,+net_bind_service,+net_raw,+sys_chroot,+mknod,+audit_write,+setfcap";
 const KEYS: &str = "
@@ -29,7 +29,7 @@ openssl req -x509 -CA etcd-ca.crt -CAkey etcd-ca.key -key apiserver-etcd-client.
     -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:$etcd -out apiserver-etcd-client.crt
 openssl rsa -in sa.key -pubout -out sa.pub
 chmod 644 *";
-/// A proxy on each node serves the API to pods. Until one runs, the endpoints have an address that leads nowhere.
+/// A proxy on each node serves the API to pods. Until a proxy runs, the Endpoints have an unreachable address.
 const ENDPOINTS: &str = "{apiVersion: v1, kind: Endpoints, metadata: {name: kubernetes}, \
     subsets: [{addresses: [{ip: 192.0.2.4}], ports: [{name: https, port: 7443}]}]}";
 
@@ -47,7 +47,7 @@ fn pod(network: &Network, machine: usize, keys: &Path) -> Cluster {
         on.iter().map(String::as_str).chain(["unshare", "--mount", "sh", "-ec", &container, "sh"]),
     ));
     let (data, keys) = (pod.data_dir().display().to_string(), keys.display());
-    // The kubelet mounts a ConfigMap with these links.
+    // Lay out the files with the symlinks that the kubelet creates when it mounts a ConfigMap.
     network.run(machine, &format!(
         "mkdir -p {data}/pki {data}/manifests/ingress/..1; cp {keys}/*.* {data}/pki; cd {data}/manifests/ingress
          echo '{ENDPOINTS}' >..1/0.yaml; ln -s ..1 ..data; ln -s ..data/0.yaml ."
@@ -70,7 +70,7 @@ fn pod(network: &Network, machine: usize, keys: &Path) -> Cluster {
     pod
 }
 
-/// Forwards a connection that asks for [`NAME`] to the pod.
+/// Forwards a connection to the pod if its TLS server name is [`NAME`].
 fn forward(client: &TcpStream) -> Option<()> {
     let mut hello = [0; 4096];
     client.peek(&mut hello).ok().filter(|_| String::from_utf8_lossy(&hello).contains(NAME))?;
@@ -118,7 +118,7 @@ fn a_worker_joins_a_hosted_control_plane_and_outlasts_its_pod() {
     });
     field(&first, "default", "node/worker", ".kind");
 
-    // k0smotron merges its whole configuration into the object, with the fields of one controller.
+    // k0smotron merges its whole configuration into the ClusterConfig, including the fields that apply to only one controller.
     let mut spec = spec();
     spec["network"]["kuberouter"]["metricsPort"] = 8765.into();
     first.kubectl(&[

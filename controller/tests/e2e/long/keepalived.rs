@@ -1,4 +1,4 @@
-//! A controller shares its addresses with the real keepalived, configured as upstream k0s does it.
+//! A controller shares its virtual IPs with a real keepalived, which is configured as upstream k0s configures it.
 
 use std::fs;
 use std::process::Command;
@@ -67,7 +67,7 @@ fn addresses_move_between_keepalived_and_k0s_by_multicast_and_unicast() {
 
     fs::remove_file(&log).unwrap();
     let mut theirs = keepalived();
-    // It would take the addresses after three seconds without an advertisement that it accepts.
+    // keepalived would take over the addresses after three seconds without an advertisement that it accepts.
     let started = std::time::Instant::now();
     until("five advertisements to have passed", || (started.elapsed().as_secs() >= 5).then_some(()));
     assert!(!fs::read_to_string(&log).unwrap().contains("MASTER STATE"));

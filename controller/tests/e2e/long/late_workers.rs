@@ -1,4 +1,4 @@
-//! A Plan in a cluster that is not as it should be: with a fault, a strict budget, and workers that are cut off, switched off or late.
+//! Runs Plans despite obstacles: a broken DaemonSet, a strict disruption budget, and workers that are cut off, powered off or join late.
 
 use std::fs;
 
@@ -41,8 +41,8 @@ fn until_the_plan_says(controller: &Cluster, text: &str) {
 }
 
 #[test]
-fn a_plan_reaches_every_worker_and_its_deletion_takes_it_back() {
-    if !host::is_possible("a_plan_reaches_every_worker_and_its_deletion_takes_it_back") {
+fn a_plan_reaches_every_worker_and_deleting_it_rolls_it_back() {
+    if !host::is_possible("a_plan_reaches_every_worker_and_deleting_it_rolls_it_back") {
         return;
     }
     let mut site = Site::new(&["controller-1"], |first| {

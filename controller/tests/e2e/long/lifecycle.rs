@@ -4,7 +4,7 @@ use testkit::effort;
 
 use crate::lifecycle::{route, walk};
 
-/// `xtask/test/long-parts.sh` has this number, too.
+/// Keep this equal to the number of walks in `xtask/test/long-parts.sh`.
 pub const WALKS: usize = 10;
 
 #[test]

@@ -17,7 +17,7 @@ use crate::moves::history::History;
 use crate::moves::{RAFT, by_socket, command, move_to, upstream};
 
 const KILLS: usize = 20;
-/// Lines of the leader's log after which a kill comes, each with its longest delay in milliseconds.
+/// The kill points: a line of the leader's log, and the longest delay in milliseconds between that line and the kill.
 const MOMENTS: [(&str, u64); 6] = [
     ("moving the datastore to", 500),
     ("opening the new store", 1000),
@@ -69,7 +69,7 @@ fn pods_outlast_moves_and_kills_at_random_points() {
     for kill in 0..KILLS {
         let is_raft = machines[0].wait_until_ready().contains("Datastore: raft");
         let target = if is_raft { &postgres } else { RAFT };
-        // There is one move from etcd, so its kills begin early.
+        // The move from etcd can succeed only once, so the first kills take the moments in order, from the earliest.
         let moment = MOMENTS[if kill < MOMENTS.len() { kill } else { random.random_range(0..MOMENTS.len()) }];
         interrupt(&mut machines, &database, target, moment, &mut random);
         history.more_writes();

@@ -1,4 +1,4 @@
-//! Pod networks across two nodes with both address families: kube-router, and a chart of the user.
+//! Dual-stack pod networks across two nodes: with kube-router, and with a network from the user's own Helm chart.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ use crate::pods::apply;
 const DUAL_STACK: &str =
     "dualStack: {enabled: true, IPv6podCIDR: 'fd00:50::/108', IPv6serviceCIDR: 'fd00:60::/108'}";
 
-/// A bridge on each node, and routes to the other one.
+/// A minimal pod network: a bridge on each node, and routes to the other node.
 const POD_NETWORK: &str = r#"
 apiVersion: apps/v1
 kind: DaemonSet
@@ -65,7 +65,7 @@ fn machine(name: &str, number: u8, network: &Network) -> Cluster {
     machine
 }
 
-/// Starts `one` with these lines in its configuration, and a worker.
+/// Starts the controller `one` with `config` appended to its configuration. Then starts a worker, and returns it.
 fn start(one: &mut Cluster, config: &str, network: &Network) -> Cluster {
     one.has_konnectivity = true;
     one.use_default_storage();

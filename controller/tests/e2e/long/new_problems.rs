@@ -20,7 +20,7 @@ use crate::scheduled::until_status;
 const OLD: &str = "K0S_TEST_OLD_K0S";
 
 #[test]
-fn failed_backups_fail_the_check_but_no_trial_after_the_last_release() {
+fn failed_backups_fail_the_check_but_not_an_upgrade_from_the_last_release() {
     let test = std::thread::current().name().unwrap().to_owned();
     let old = std::env::var_os(OLD).map(PathBuf::from);
     if !requirement::is_met(old.is_some(), OLD, &test) || !host::is_possible(&test) {
@@ -28,7 +28,7 @@ fn failed_backups_fail_the_check_but_no_trial_after_the_last_release() {
     }
     let old = old.unwrap();
     let dir = Dir::new();
-    // No backup can be saved while a file is in the place of this directory.
+    // No backup can be saved while this path is a file instead of a directory.
     let disk = dir.path().join("disk");
     fs::write(&disk, "").unwrap();
     let site = Site::new(&["controller-1", "controller-2"], |machine| {
@@ -43,7 +43,7 @@ fn failed_backups_fail_the_check_but_no_trial_after_the_last_release() {
 
     upgrade(first, &k0s());
     assert!(machines_without_backups(first, "failed").contains(&json!("controller-1")));
-    // The last release judges the trials of workers with the same code as its check.
+    // The previous release decides the trials of workers with the same code as its `k0s check`, so that check must only warn.
     until("the last release to read the problem", || {
         machines_without_backups(second, "warning").contains(&json!("controller-1")).then_some(())
     });
@@ -74,7 +74,7 @@ fn upgrade(machine: &Cluster, file: &Path) {
     assert_eq!(version(&machine.dir().join("k0s")), version(file));
 }
 
-/// The machines whose failed backups have this result in the check of `machine`.
+/// Runs `k0s check` on `machine`, and returns the machines whose failed backups it reports with this result.
 fn machines_without_backups(machine: &Cluster, result: &str) -> Vec<Value> {
     let mut found = outcomes(machine, &["--timeout=20s"], &[result]);
     found.retain(|outcome| outcome["cause"].as_str().unwrap().contains("backup: cannot save"));

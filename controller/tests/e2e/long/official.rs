@@ -1,4 +1,4 @@
-//! Nodes with programs that were linked alone. `xtask/test/long-parts.sh` names their directories.
+//! Nodes whose Kubernetes programs are separate executables, unlike our combined one. `xtask/test/long-parts.sh` sets their directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,11 +14,12 @@ use testkit::wait::until;
 use crate::programs::field;
 use crate::{charts, scheduled};
 
-/// The gate and the metrics that packages register in every program of the executable. `docs/reference/upstream-programs.md` lists them.
+/// Go packages register this feature gate and these metrics in every program of the combined executable.
+/// `docs/reference/upstream-programs.md` lists them.
 const FOREIGN_GATE: &str = "ControllerManagerReleaseLeaderElectionLockOnExit";
 const FOREIGN_METRICS: [&str; 4] =
     ["apiserver_cel_", "apiserver_kube_aggregator_x509_", "kubelet_imagemanager_", "node_collector_update_"];
-/// Words in the names of metrics that appear with their first event, which one of two clusters may never have.
+/// Metrics with these words in their names appear only after their first event, which may happen in only one of the two clusters.
 const ACCIDENTS: [&str; 12] = [
     "abort",
     "consistency_checks",
@@ -40,7 +41,7 @@ fn given(variable: &str) -> PathBuf {
         .into()
 }
 
-/// A node whose Kubernetes is that of `programs`, with a chart and continuous backups. Returns when its metrics name containers.
+/// Starts a node with the Kubernetes in `programs`, a chart and continuous backups. Returns once its metrics have container names.
 fn node(programs: &Path) -> Cluster {
     let mut cluster = Cluster::on_own_host("single", None);
     let dir = cluster.dir().join("bin");
@@ -103,7 +104,7 @@ fn a_node_runs_on_the_programs_of_an_earlier_release_that_others_have_built() {
 }
 
 #[test]
-fn programs_that_share_an_executable_have_the_flags_of_their_own() {
+fn combined_programs_have_the_same_flags_as_separate_ones() {
     for file in fs::read_dir(given("K0S_TEST_ALONE")).unwrap().flatten() {
         let flags = |program: PathBuf| -> BTreeSet<String> {
             let output = Command::new(&program)
@@ -126,7 +127,7 @@ fn programs_that_share_an_executable_have_the_flags_of_their_own() {
     }
 }
 
-/// Each component with each of its metrics.
+/// Returns every pair of a component and one of its metrics.
 fn metrics(cluster: &Cluster) -> BTreeSet<(&'static str, String)> {
     let pki = cluster.data_dir().join("pki/admin").display().to_string();
     let mut all = BTreeSet::new();
@@ -148,12 +149,12 @@ fn metrics(cluster: &Cluster) -> BTreeSet<(&'static str, String)> {
 }
 
 #[test]
-fn programs_that_share_an_executable_have_the_metrics_of_their_own() {
-    if !host::is_possible("programs_that_share_an_executable_have_the_metrics_of_their_own") {
+fn combined_programs_have_the_same_metrics_as_separate_ones() {
+    if !host::is_possible("combined_programs_have_the_same_metrics_as_separate_ones") {
         return;
     }
     let nodes = [given("K0S_TEST_ALONE"), bin_dir()].map(|programs| node(&programs));
-    // Some appear after the first round of a periodic task.
+    // Some metrics appear only after the first run of a periodic task.
     until("both nodes to have the same metrics", || {
         let [alone, shared] = nodes.each_ref().map(metrics);
         let more = shared

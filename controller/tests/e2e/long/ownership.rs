@@ -1,4 +1,4 @@
-//! A target that disappears, a copy of a controller's disk, and restored files that are older than their objects.
+//! Backups when the target disappears, when a controller's disk is cloned, and when restored files are older than their objects.
 
 use std::fs;
 use std::process::Command;
@@ -27,7 +27,7 @@ fn start(cluster: &mut Cluster) {
 }
 
 #[test]
-fn an_original_takes_its_target_back_from_a_copy_of_its_disk() {
+fn a_controller_reclaims_its_backup_target_from_a_clone_of_its_disk() {
     let target = tempfile::tempdir().unwrap();
     let backup = json!({"target": target.path(), "schedule": "@yearly", "keep": 1});
     let (mut original, mut copy) = (controller(&backup), controller(&backup));
@@ -45,7 +45,7 @@ fn an_original_takes_its_target_back_from_a_copy_of_its_disk() {
     assert!(target.path().join(first.trim()).exists());
     original.signal("CONT");
 
-    // Without `continuous`, a change of the files takes an archive.
+    // Without `continuous`, a change of the manifests triggers a new archive.
     add_manifest(&original, "of-original");
     until_status(&original, "a copy of this cluster has written");
     until("the next archive", || (!target.path().join(first.trim()).exists()).then_some(()));
@@ -55,7 +55,7 @@ fn an_original_takes_its_target_back_from_a_copy_of_its_disk() {
 }
 
 #[test]
-fn a_restore_undoes_nothing_with_older_files_and_resumes_no_plan() {
+fn a_restore_with_outdated_files_deletes_no_object_and_resumes_no_plan() {
     let dir = tempfile::tempdir().unwrap();
     let (target, away) = (dir.path().join("target"), dir.path().join("away"));
     let backup = json!({"target": target, "schedule": "@yearly", "continuous": true});
@@ -65,7 +65,7 @@ fn a_restore_undoes_nothing_with_older_files_and_resumes_no_plan() {
     original.k0s(&["backup", "now"]);
     saved(&original, "first");
 
-    // The disk is unmounted, and comes back without a lost change.
+    // Simulate a target disk that is unmounted and mounted again. No change may be lost.
     fs::rename(&target, &away).unwrap();
     add_manifest(&original, "new");
     until_status(&original, "it lacks what this cluster has written");
@@ -113,7 +113,7 @@ fn a_restore_undoes_nothing_with_older_files_and_resumes_no_plan() {
 }
 
 #[test]
-fn a_restart_changes_no_file_that_would_take_an_archive() {
+fn a_restart_changes_no_file_that_would_trigger_an_archive() {
     let target = tempfile::tempdir().unwrap();
     let mut cluster = controller(&json!({"target": target.path(), "schedule": "@yearly"}));
     let [before, after] = [(); 2].map(|()| {

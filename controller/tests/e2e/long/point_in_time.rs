@@ -16,14 +16,14 @@ use crate::scheduled::{config_maps, saved};
 
 const ROUNDS: usize = 5;
 const CHANGES_OF_ROUND: usize = 6;
-/// Longer than the recorder collects changes, so that a kill meets it at any step.
+/// This is longer than the time for which the recorder collects changes, so a kill can hit the recorder at any step.
 const KILL_WITHIN_MILLISECONDS: u64 = 3_500;
 const RESTORES: usize = 5;
 
 /// The ConfigMaps after one write.
 struct Step {
     began: Timestamp,
-    /// A time by which the target had it.
+    /// A time at which the backup target is known to have had this write.
     saved_by: Option<Timestamp>,
     objects: BTreeMap<String, String>,
 }
@@ -67,7 +67,7 @@ fn restores_give_the_recorded_states(mut cluster: Cluster) {
     cluster.kill();
 
     for _ in 0..RESTORES {
-        // Soon after the beginning of a write, when the result is least certain.
+        // Choose a time soon after the beginning of a write, when the result is least certain.
         let time = steps[random.random_range(1..steps.len())].began
             + Duration::from_millis(random.random_range(0..500));
         let mut restored = Cluster::new();
@@ -76,7 +76,7 @@ fn restores_give_the_recorded_states(mut cluster: Cluster) {
         run(&mut restored.command(&["restore", target.to_str().unwrap(), &at, "--config-out=/dev/null"]));
         restored.start();
         restored.wait_until_up();
-        // A change has the time at which the recorder got it, which is after the restart for those that a kill has caught.
+        // A change is stamped with the time at which the recorder received it. If a kill came first, that time is after the restart.
         let first = steps.iter().rposition(|step| step.saved_by.is_some_and(|saved| saved <= time)).unwrap();
         let last = steps.iter().rposition(|step| step.began <= time).unwrap();
         let found = config_maps(&restored);

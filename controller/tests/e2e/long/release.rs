@@ -24,7 +24,7 @@ fn a_release_installs_upgrades_and_runs_in_a_pod() {
     let host = Host::start(dir.path(), "fresh", None);
     let architecture = controller::release::architecture();
 
-    // containerd cannot work on the host's overlay.
+    // containerd does not work on the host's overlay file system.
     host.run(&format!(
         "mkdir -p {0}/data /var/lib/k0s; mount --bind {0}/data /var/lib/k0s",
         dir.path().display()

@@ -1,4 +1,4 @@
-//! The manual's rollback by a restore: this release restores the backup of an upgrade, and the last release opens the result.
+//! Rolls back by a restore, as the manual describes: this release restores the backup of an upgrade, and the previous release runs on it.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,17 +16,17 @@ use crate::releases::Site;
 const OLD: &str = "K0S_TEST_OLD_K0S";
 
 #[test]
-fn the_last_release_opens_a_backup_that_has_replaced_sqlite() {
+fn the_last_release_runs_on_a_backup_restored_over_sqlite() {
     roll_back(&["controller-1"], |machine| machine.set_storage("{type: sqlite}"));
 }
 
 #[test]
-fn the_last_release_opens_a_backup_that_has_replaced_a_raft_group() {
+fn the_last_release_runs_on_a_backup_restored_over_a_raft_group() {
     roll_back(&["controller-1", "controller-2", "controller-3"], |_| {});
 }
 
 #[test]
-fn the_last_release_opens_a_backup_that_has_replaced_postgres() {
+fn the_last_release_runs_on_a_backup_restored_over_postgres() {
     let database = Database::start(Engine::Postgres, Durable::No).unwrap();
     let source = by_socket(&database).replace("--data-source=", "");
     roll_back(&["controller-1", "controller-2"], |machine| machine.use_data_source(&source));

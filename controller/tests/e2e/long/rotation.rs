@@ -14,7 +14,7 @@ use crate::pods::apply;
 use crate::refusals::error_of;
 use crate::rotation::{ROTATE_ALL, keys, status};
 
-/// Writes and reads in turns, and exits when ten attempts in a row have failed on all `$SERVERS`.
+/// A client that alternates writes and reads. It exits when ten attempts in a row have failed on all `$SERVERS`.
 const CLIENT: &str = r#"
     ask() {
         for attempt in 1 2 3 4 5 6 7 8 9 10; do
@@ -67,7 +67,7 @@ fn all_keys_are_replaced_while_a_worker_is_off_and_the_leader_is_killed() {
         machine.be_a_worker();
         machine.arguments.push(leader.k0s(&["token", "create"]).trim().to_owned());
     }
-    // This one stays away until after the drop.
+    // This worker stays down until the old keys have been dropped.
     lost.start();
     lost.wait_until_up();
     lost.kill();
@@ -160,7 +160,7 @@ fn all_keys_are_replaced_while_a_worker_is_off_and_the_leader_is_killed() {
     succeeds(&["get", "node/lost"]);
 }
 
-/// Its kubectl uses the token and the CA of its service account.
+/// Starts a client in a pod. Its kubectl uses the token and the CA of the pod's service account.
 fn start_pod(controller: &Cluster) {
     let script = format!("NAME=inside KUBECTL=/kubectl SERVERS=--v=0 {CLIENT}");
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "app"}, "spec": {
@@ -176,7 +176,7 @@ fn start_pod(controller: &Cluster) {
     controller.kubectl(&["wait", "--for=jsonpath={.data.turn}", "configmap/inside", "--timeout=240s"]);
 }
 
-/// A client with an exported kubeconfig.
+/// Starts a client outside the cluster, with an exported kubeconfig.
 fn start_client(machine: &Cluster, controllers: [&Cluster; 3]) -> Process {
     let prefix = machine.host().prefix();
     let mut client = Command::new(&prefix[0]);

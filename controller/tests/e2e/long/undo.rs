@@ -1,4 +1,4 @@
-//! `k0s history undo` on every kind, on definitions with their resources, and on a namespace with volumes.
+//! `k0s history undo` on every kind of object, on CRDs with their resources, and on a namespace with volumes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +27,7 @@ fn mark(cluster: &Cluster, name: &str) -> String {
     format!("--at-revision={}", saved(cluster, name))
 }
 
-/// Returns the flag that names the objects' file.
+/// Creates the objects from a new file, and returns kubectl's `--filename` flag for that file.
 fn create(cluster: &Cluster, name: &str, objects: &str) -> String {
     fs::write(cluster.dir().join(name), objects).unwrap();
     let file = format!("--filename={}", cluster.dir().join(name).display());
@@ -35,7 +35,7 @@ fn create(cluster: &Cluster, name: &str, objects: &str) -> String {
     file
 }
 
-/// Without what a new object cannot have again.
+/// Returns the object without the fields that change when it is recreated, such as its uid.
 fn essence(object: &Value) -> Value {
     let mut object: Value =
         serde_json::from_str(&object.to_string().replace(object["metadata"]["uid"].as_str().unwrap(), ""))
@@ -69,7 +69,7 @@ fn every_kind_is_put_back_after_a_change_and_after_its_deletion() {
         .lines()
         .filter(|line| !line.contains("k0sproject"))
         .filter_map(|line| line.split_whitespace().last());
-    // A kubelet makes one for a running pod.
+    // The samples lack only this kind, which a kubelet creates for a running pod.
     assert_eq!(Vec::from_iter(served.filter(|kind| !kinds.contains(kind))), ["PodCertificateRequest"]);
     let kinds = Vec::from_iter(kinds).join(",");
     let history =
@@ -135,7 +135,7 @@ fn definition(served: &[&str]) -> Value {
 }
 
 #[test]
-fn definitions_owners_volumes_and_the_largest_objects_come_back() {
+fn undo_restores_crds_owners_volumes_and_the_largest_objects() {
     let cluster = start(Cluster::new());
     let get = |name: &str| cluster.kubectl_json(&["get", "-nshop", name]);
     let object = |kind: &str, name: &str, mut fields: Value| {
@@ -211,7 +211,7 @@ fn definitions_owners_volumes_and_the_largest_objects_come_back() {
     apply(&cluster, &cluster.k0s(&["history", "show", "widget/odd", &at]));
     assert!(!cluster.command(&["history", "undo", "pvc/lost", &at]).output().unwrap().status.success());
 
-    // A drill calls no webhook. The cluster is stopped, so that it calls none either.
+    // A drill must call no webhook. The cluster is stopped first, so any connection would come from the drill.
     let webhook = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut converted = definition(&["v1", "v2"]);
     let client = json!({"url": format!("https://{}", webhook.local_addr().unwrap())});

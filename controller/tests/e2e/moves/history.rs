@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 struct Seen {
-    /// Names by revision.
+    /// The names of the acknowledged writes, by revision.
     acknowledged: BTreeMap<i64, String>,
     failures: Vec<String>,
     longest: Duration,
@@ -35,7 +35,7 @@ struct Seen {
 struct Client {
     seen: Arc<Mutex<Seen>>,
     writer: JoinHandle<()>,
-    /// `kubectl` with one request for a watch, and its output.
+    /// A `kubectl` that makes a single watch request and does not retry, and the file with its output.
     watch: (Process, PathBuf),
     _proxy: Process,
 }
@@ -92,7 +92,7 @@ impl History {
         }
     }
 
-    /// Unless an API server has restarted, no write has failed and no watch of Kubernetes has ended.
+    /// Checks that no write or event was lost. Unless `has_restarted`, no write may have failed and no Kubernetes watch may have ended.
     pub fn check(self, machine: &Cluster, has_restarted: bool) {
         self.more_writes();
         self.stop.store(true, Ordering::Relaxed);
@@ -177,7 +177,7 @@ fn write(socket: &Path, seen: &Mutex<Seen>, stop: &AtomicBool) {
     }
 }
 
-/// Resumes by revision, as etcd's clients do, until nobody looks at the events.
+/// Records all events of the datastore until the other owners drop `seen`. Resumes by revision after an error, as etcd's clients do.
 async fn follow(socket: &Path, mut revision: i64, seen: Arc<Mutex<Seen>>) {
     while Arc::strong_count(&seen) > 1 {
         let create = WatchCreateRequest {

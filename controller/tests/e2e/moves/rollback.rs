@@ -1,4 +1,4 @@
-//! Three controllers return to the data that a move has left.
+//! Three controllers roll a move back, and return to the data from before it.
 
 use std::fs;
 
@@ -47,7 +47,7 @@ fn one_of_three_controllers_rolls_back_and_the_others_must_join_it() {
     assert!(machines[0].k0s(ROLLBACK).contains("All writes after revision"));
     assert!(machines[0].k0s(ROLLBACK).contains("already"));
 
-    // The two others have a quorum in the store that the cluster has left.
+    // The two other controllers still form a quorum in the store that the rollback has abandoned.
     machines[1..].iter_mut().for_each(Cluster::start);
     machines[1..].iter_mut().for_each(Cluster::wait_until_up);
     machines[0].start();

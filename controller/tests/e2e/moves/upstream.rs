@@ -1,4 +1,4 @@
-//! Three machines with real members of etcd, laid out as upstream's k0s has them.
+//! Three machines with real etcd members, whose files are laid out as upstream k0s does it.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -59,7 +59,7 @@ pub fn replaced_one_by_one(network: &Network, prepare: impl Fn(&mut Cluster)) ->
                 .any(|word| word == b"peerURLs")
                 .then_some(())
         });
-        // As k0sctl does before it stops the old k0s.
+        // k0sctl runs this command before it stops the old k0s.
         machine.k0s(&["config", "validate", "--config", machine.config().to_str().unwrap()]);
         machine.host().run("kill $(cat /run/etcd.pid)");
         etcd.wait_for_exit();
@@ -84,7 +84,7 @@ pub fn etcd(machine: &Cluster, further: &str) -> Command {
     command
 }
 
-/// Follows the output of the export. This k0s stands in for upstream's, and runs the same etcd.
+/// Returns the cluster to etcd with the commands that the export prints. Our k0s stands in for upstream's, and runs the same etcd.
 pub fn go_back(machines: &mut [Cluster]) {
     let (before, file) = (stored(&machines[0]), machines[0].dir().join("export.db"));
     let printed = machines[0].k0s(&["datastore", "export", file.to_str().unwrap()]);

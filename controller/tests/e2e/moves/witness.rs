@@ -14,7 +14,7 @@ use super::{RAFT, move_to, refusal, restart};
 use crate::controllers::{join, on, until_healthy};
 use crate::refusals::error_of;
 
-/// The status, the run directory and a backup of a controller that was started with `--storage=sqlite`.
+/// The controller was started with `--storage=sqlite`. After the move, its status, run directory and backups must not name SQLite.
 fn nothing_names_sqlite(controller: &Cluster) {
     let status: Value = serde_json::from_str(&controller.k0s(&["status", "-o", "json"])).unwrap();
     assert_eq!(status["ClusterConfig"]["spec"]["storage"]["type"], "etcd");

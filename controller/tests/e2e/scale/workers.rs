@@ -53,7 +53,7 @@ impl Workers {
         self.reached.lock().unwrap().insert(format!("{step} {name}"));
     }
 
-    /// Reacts to the cluster until it is dropped.
+    /// Reacts to changes in the cluster until the future is dropped.
     pub async fn run(&self) {
         let client = &self.client;
         let new_pods = Config::default().fields("status.phase=Pending,spec.nodeName!=");
@@ -151,7 +151,7 @@ impl Workers {
         Ok(())
     }
 
-    /// Takes the next step of an upgrade. The trial passes whatever the controller's check has found.
+    /// Takes the next step of an upgrade. The simulated trial always passes, regardless of the result of the controller's check.
     async fn obey(&self, node: Node) -> kube::Result<()> {
         self.reach("signalled", &node.name_any());
         self.answers.subscribe().wait_for(|answers| *answers).await.unwrap();
@@ -180,7 +180,7 @@ impl Workers {
         self.patch_node(&node.name_any(), metadata).await
     }
 
-    /// The nodes whose turn it is report the rotation's current step.
+    /// Each node that the ConfigMap lists reports that it has completed the rotation's current step.
     async fn take_turn(&self, map: ConfigMap) -> kube::Result<()> {
         let data = map.data.unwrap_or_default();
         for node in data.get("nodes").into_iter().flat_map(|nodes| nodes.split_terminator(',')) {
@@ -200,7 +200,7 @@ impl Workers {
     }
 }
 
-/// Calls `react` for each new version of an object. It is called again while the API server is down, as during a rotation.
+/// Calls `react` for each new version of an object. Retries the call while the API server is down, as it is during a rotation.
 async fn follow<K, F>(api: Api<K>, selection: Config, react: impl Fn(K) -> F)
 where
     K: Resource + Clone + DeserializeOwned + std::fmt::Debug + Send + 'static,
@@ -212,7 +212,7 @@ where
     let handle = |object: K| async move {
         let attempt = async || match react(object.clone()).await {
             Ok(()) => Some(()),
-            // The object is gone, or its newer version is on its way.
+            // The object was deleted, or the watch will deliver a newer version.
             Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Some(()),
             Err(kube::Error::Api(status)) if status.code < 500 => panic!("{}", status.message),
             Err(_) => None,

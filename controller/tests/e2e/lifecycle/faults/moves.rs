@@ -9,7 +9,7 @@ use crate::lifecycle::route::{START, Shape, Storage};
 use crate::lifecycle::site::Site;
 use crate::lifecycle::{checks, steps};
 
-/// The command is typed on this machine, so it leads the move.
+/// The machine on which the command runs, and which therefore leads the move.
 pub const LEADER: usize = 1;
 
 /// The cluster moves between raft and `other`, in both directions, until each step of each direction has failed on `victim`.

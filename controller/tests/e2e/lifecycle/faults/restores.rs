@@ -10,7 +10,7 @@ use crate::lifecycle::{checks, steps};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
     EmptyDirectory,
-    /// With `--replace`, in the place of a cluster on this storage.
+    /// With `--replace`, over an existing cluster on this storage.
     InPlace(Storage),
 }
 
@@ -41,7 +41,7 @@ pub fn fail_at_every_step(kind: Kind, destination: Destination) {
         } else if destination == Destination::EmptyDirectory {
             run(&mut site, 1, &restore).expect("a restore must work after one that has left nothing");
         } else {
-            // The old cluster must be whole, with all writes since the backup.
+            // The old cluster must be intact, with all writes since the backup.
             site.start(1);
             checks::pass_without_backups(&mut site, shape);
             continue;
@@ -57,7 +57,7 @@ pub fn fail_at_every_step(kind: Kind, destination: Destination) {
     checks::pass(&mut site, shape);
 }
 
-/// The directory `restoring` marks a data directory on which k0s must not start.
+/// Checks that k0s refuses to start if the data directory contains `restoring`. Returns false if that directory does not exist.
 fn is_refused_to_start(site: &mut Site) -> bool {
     if !site.node(1).data_dir().join("restoring").exists() {
         return false;

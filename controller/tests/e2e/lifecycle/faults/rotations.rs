@@ -1,4 +1,4 @@
-//! A rotation fails at each step. It goes on by itself after a failure, so all steps fail in the course of one rotation.
+//! A rotation fails at each step. It resumes by itself after a failure, so a single rotation is enough to make every step fail.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use crate::rotation;
 
 const KEYS: [&str; 4] = ["ca.key", "front-proxy-ca.key", "etcd/ca.key", "sa.key"];
 
-/// The steps fail on all controllers.
+/// The failures are injected on every controller.
 pub fn fail_at_every_step(kind: Kind, controllers: usize) {
     let Some(mut site) = site() else { return };
     (1..controllers).for_each(|_| steps::join(&mut site));
@@ -46,7 +46,7 @@ pub fn fail_at_every_step(kind: Kind, controllers: usize) {
     );
 }
 
-/// Repeats the command until it succeeds. It may fail only after a step has.
+/// Repeats the command until it succeeds. The command may fail only after an injected failure.
 fn complete(site: &mut Site, faults: &mut [Faults], arguments: &[&str]) {
     loop {
         let mut has_failed = false;

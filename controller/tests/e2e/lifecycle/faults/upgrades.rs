@@ -27,7 +27,7 @@ pub fn fail_at_every_step_by_hand(kind: Kind) {
             follow_advice(&mut site, 1, outcome, &["upgrade --rollback"]);
             if runs(&mut site, [&old, &new]) == old {
                 assert!(outcome.is_err(), "the command has reported an upgrade that did not happen");
-                // The next attempt would be refused if this one has left a trial.
+                // If this attempt has left a trial behind, the next attempt would be refused. Follow the advice of that refusal.
                 if let Err(refusal) = run(&mut site, 1, &[&upgrade[..], &["--dry-run"]].concat()) {
                     follow_advice(&mut site, 1, &Err(refusal), &[]);
                 }
@@ -51,7 +51,7 @@ pub fn fail_at_every_step_by_hand(kind: Kind) {
     checks::pass(&mut site, START);
 }
 
-/// A Plan goes on by itself after a kill. One that has failed is applied again.
+/// A Plan resumes by itself after a kill. If the Plan fails, the test deletes it and applies a new one.
 pub fn fail_at_every_step_of_a_plan(kind: Kind) {
     let Some(mut site) = site() else { return };
     let new = releases::numbered(site.dir.path(), 500);
@@ -90,7 +90,7 @@ fn end_of_plan(site: &mut Site, faults: &mut Faults) -> Value {
     status
 }
 
-/// Waits until the machine has settled on one of the binaries, and returns that.
+/// Waits until the running release is the installed one, and returns the matching one of `binaries`.
 fn runs(site: &mut Site, binaries: [&PathBuf; 2]) -> PathBuf {
     until("the installed binary to run", || {
         wait_until_ready(site);
