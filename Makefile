@@ -20,11 +20,11 @@ ifneq ($(KUBERNETES),)
 export K0S_KUBERNETES := $(KUBERNETES)
 endif
 
-# make run: directory of the cluster's state, and a directory with the programs to use instead of compiling them.
+# make run: DATA_DIR holds the cluster's state. BIN_DIR, if set, has programs to use instead of compiling them.
 DATA_DIR ?= $(CURDIR)/.run
 BIN_DIR ?=
-# make run: built, published (the makers' own files and images) or conda, by default the fastest that works; and a server with copies of
-# the published files.
+# make run: PROGRAMS is the source of Kubernetes: built, published (the official downloads and images) or conda. The default is the
+# fastest that works. MIRROR is a server with copies of the published files.
 PROGRAMS ?=
 MIRROR ?=
 # More arguments: for `k0s controller` in make run, for `cargo nextest run` in make unit.
@@ -32,7 +32,7 @@ ARGS ?=
 # Seconds that each fuzz target runs in make fuzz.
 FUZZ_SECONDS ?= 20
 
-# make install: the file goes to $(DESTDIR)$(PREFIX)/bin.
+# make install: the k0s binary goes to $(DESTDIR)$(PREFIX)/bin.
 PREFIX ?= /usr/local
 
 # make test-long: the parts to run, by default all. PART=--list shows them.
@@ -43,20 +43,20 @@ PART ?=
 help:
 	@echo "make run     build what is missing and run a cluster in the foreground; pods need root (KUBERNETES=, PROGRAMS=built|published|conda, DATA_DIR=, BIN_DIR=, ARGS=)"
 	echo "make test    everything CI runs"
-	echo "make unit    the tests alone, or some of them (ARGS='--test crash')"
+	echo "make unit    only the tests, or some of them (ARGS='--test crash')"
 	echo "make test-long  the check before a release; takes many hours (PART=)"
 	echo "make build   k0s and kine, release profile, into $(RELEASE)"
-	echo "make install k0s as one file, with its images, into $(PREFIX)/bin (KUBERNETES=, PREFIX=, DESTDIR=)"
+	echo "make install the k0s binary, with its programs and images, into $(PREFIX)/bin (KUBERNETES=, PREFIX=, DESTDIR=)"
 	echo "make image   the container image, as an archive for podman or docker"
 	echo "make release the signed files for x86-64, arm64 and armv7 (KUBERNETES=, ARGS='--arches=amd64 --key=FILE --output=DIR')"
-	echo "make bench   compare with real etcd and kine; takes an hour (a look: make bench ARGS=--quick)"
+	echo "make bench   compare with real etcd and kine; takes an hour (shorter: make bench ARGS=--quick)"
 	echo "make docs    the manual as a book, into $(K0S_CACHE_DIR)/book"
 
 run: mine
 	@PROGRAMS="$(PROGRAMS)" MIRROR="$(MIRROR)" exec xtask/run.sh "$(DATA_DIR)" "$(BIN_DIR)" $(ARGS)
 
-# Cargo detects changes by the times of files, and all clones share one target directory. Output of another clone may be newer than
-# a file that differs here. The first build after another clone's therefore treats every file as changed.
+# Cargo detects changes by modification times, and all clones share one target directory. The output of another clone may be newer
+# than a source file that differs here. So if another clone has built last, this target touches every source file.
 mine:
 	@mkdir -p "$(CARGO_TARGET_DIR)"
 	if [ "$$(cat "$(CARGO_TARGET_DIR)/checkout" 2>/dev/null)" != "$(CURDIR)" ]; then
@@ -75,7 +75,7 @@ install: mine
 	step 2/5 "Compiling Kubernetes" cargo xtask groups kubernetes >/dev/null
 	step 3/5 "Compiling containerd, runc, konnectivity and Helm" cargo xtask node >/dev/null
 	step 4/5 "Building the system images" cargo xtask images >/dev/null
-	bundle=$$(step 5/5 "Compiling k0s, and packing the one file" cargo xtask bundle --with-images)
+	bundle=$$(step 5/5 "Compiling k0s, and packing everything into its binary" cargo xtask bundle --with-images)
 	directory="$(DESTDIR)$(PREFIX)/bin"
 	sudo=; mkdir -p "$$directory" 2>/dev/null && [ -w "$$directory" ] || sudo=sudo
 	$$sudo install -D -m 755 "$$bundle" "$$directory/k0s"

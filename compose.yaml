@@ -28,7 +28,7 @@ services:
         ) &
         exec k0s controller
     environment:
-      # The workers find the controller by its name, also when it gets a new address.
+      # The workers find the controller by its name, even after it gets a new address.
       K0S_CONFIG: |
         apiVersion: k0s.k0sproject.io/v1beta1
         kind: ClusterConfig

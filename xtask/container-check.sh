@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Tries the container image with podman: a single node that gets a new address and a worker, an unprivileged controller, and the cluster of
-# compose.yaml. It runs on a host of host.sh. The kubelets in the containers still set this machine's kernel.panic and vm.overcommit_memory.
+# Tests the container image with podman: a single node that gets a new address and then a worker, an unprivileged controller, and the
+# cluster of compose.yaml. It runs in the namespaces that host.sh creates, but the kubelets in the containers still set this machine's
+# kernel.panic and vm.overcommit_memory.
 #
 # Usage, as root: xtask/container-check.sh IMAGE    IMAGE is the archive that `cargo xtask image` has made.
 set -euo pipefail
@@ -56,17 +57,17 @@ node single --ip 10.89.7.11 localhost/k0s
 eventually has_address 10.89.7.11
 eventually k0s single check
 k0s single kubectl get configmap kept
-step "it has survived a new address"
+step "the node has survived a change of its address"
 
 token=$(k0s single token create --role=worker --expiry=10m)
 K0S_TOKEN=$token node worker --ip 10.89.7.12 --env K0S_TOKEN localhost/k0s k0s worker
 eventually has_nodes single 2
 step "a worker has joined with a token"
 
-# Only the engine's DNS server knows this name.
+# Only podman's DNS server knows this name.
 resolves() { podman exec single busybox nslookup -type=a worker. 10.96.0.10 | grep -F 10.89.7.12; }
 eventually resolves
-step "the cluster's DNS server reaches the engine's"
+step "the cluster's DNS server reaches podman's DNS server"
 remove worker single
 
 podman run --detach --name plain --env 'K0S_CONFIG=spec: {api: {port: 7443}}' localhost/k0s
@@ -74,7 +75,7 @@ eventually k0s plain kubectl get namespace default
 k0s plain kubectl config view | grep -F :7443
 k0s plain status | grep -x 'Workloads: false'
 remove plain
-step "without privileges, it is a controller with the configuration of K0S_CONFIG"
+step "without privileges, the container is a controller with the configuration of K0S_CONFIG"
 
 compose() { podman-compose --project-name k0s --file "$here/../compose.yaml" "$@" >>"$dir/compose.log" 2>&1; }
 compose up --detach
@@ -84,6 +85,6 @@ step "the cluster of compose.yaml runs pods"
 compose down
 compose up --detach
 eventually k0s k0s_controller_1 check
-step "it has survived new containers"
+step "the cluster has survived the replacement of its containers"
 compose down
 echo "all checks passed"

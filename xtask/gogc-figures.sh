@@ -16,7 +16,7 @@ if [ -z "${K0S_HOST_ADDRESS:-}" ]; then
 fi
 
 kubectl() { "$k0s" kubectl "$@" >/dev/null 2>&1; }
-# Prints this file of /proc for each component.
+# Prints /proc/PID/$1 for each component of the control plane.
 of_components() { pgrep '^kube-' | sed "s|.*|/proc/&/$1|" | xargs cat; }
 ticks() { of_components stat | awk '{ ticks += $14 + $15 } END { print ticks }'; }
 

@@ -27,12 +27,12 @@ data_dir() {
 }
 
 prepare_node() {
-    # A restart of the container must look like a reboot, which empties these.
+    # A restart of the container must look like a reboot, which empties these directories.
     for directory in /run/k0s /run/containerd /run/netns; do
         mkdir -p "$directory"
         grep -q " $directory " /proc/mounts || mount -t tmpfs -o mode=755 tmpfs "$directory"
     done
-    # The directory also marks the volume as a node's.
+    # The directory "kubelet" also tells later starts that this volume belongs to a node that runs pods.
     mkdir -p "$1/images" "$1/kubelet"
     [ -e "$1/images/k0s-images.tar" ] || ln -sf $IMAGES "$1/images/k0s-images.tar"
     if grep -q '^nameserver[[:space:]]*127\.' /etc/resolv.conf; then
@@ -40,7 +40,7 @@ prepare_node() {
         export K0S_DNS_RELAY=$DNS_RELAY
     fi
     if [ -e /sys/fs/cgroup/cgroup.controllers ] && [ ! -e /sys/fs/cgroup/cgroup.type ]; then
-        echo "warning: this container has the host's cgroups, where two nodes would remove each other's pods: add --cgroupns=private" >&2
+        echo "warning: this container shares the host's cgroups, so two nodes on this host would remove each other's pods: add --cgroupns=private" >&2
     fi
 }
 
@@ -54,7 +54,7 @@ fi
 case ${1:-} in
     '')
         set -- k0s controller
-        # A controller that has run without pods stays without them.
+        # Do not enable the worker on a controller that has already run without it.
         if can_run_pods && { [ -d /var/lib/k0s/kubelet ] || [ ! -e /var/lib/k0s/pki/ca.crt ]; }; then
             set -- "$@" --enable-worker --no-taints
         fi

@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# Measures a node of `k0s controller --enable-worker` on a host and a disk of its own: the time to its first pod, its memory and the
-# bytes that it writes while it is idle, and the time to a pod after a power cut. Needs root, and takes 20 minutes.
+# Measures a node of `k0s controller --enable-worker` in its own namespaces and on its own disk: the time to its first pod, its
+# memory and the bytes that it writes while it is idle, and the time to a pod after a power cut. Needs root, and takes 20 minutes.
 #
 # Usage: xtask/node-figures.sh K0S BIN_DIR [FLAG...]   BIN_DIR is what `make upstream` prints; the flags are for k0s.
 #
-# Variables: GOGC (that of a small machine), SETTLE_SECONDS (360) and IDLE_SECONDS (600); MKFS_OPTIONS and MOUNT_OPTIONS, such as "-O ^has_journal" and "lazytime".
-# FILL_WAL=1 is for the writes of --storage=sqlite.
+# Variables: GOGC (25, as on a small machine), SETTLE_SECONDS (360) and IDLE_SECONDS (600).
+# MKFS_OPTIONS and MOUNT_OPTIONS configure the disk, for example "-O ^has_journal" and "lazytime".
+# Set FILL_WAL=1 to measure the writes of --storage=sqlite with a WAL that has reached its full size.
 # With ONLY_WORKER=1 the node is `k0s worker`. Its controller runs on the same host, and is not counted.
 set -euo pipefail
 host=$(dirname "$(realpath "$0")")/host.sh
 k0s=$(realpath "$1") programs=$(realpath "$2") flags=("${@:3}")
-# The objects of the start reach the row files after five minutes.
+# The datastore writes the objects of the start to its row files after five minutes, so SETTLE must be longer than that.
 readonly SETTLE=${SETTLE_SECONDS:-360} IDLE=${IDLE_SECONDS:-600} POD_WITHIN=300 AFTER_OPENAPI=150
 work=$(mktemp -d) node=
 disk=$work/disk
@@ -33,7 +34,7 @@ run_node() {
         exec "$k0s" worker --token-file /run/token --kubelet-extra-args=--hostname-override=worker "${@:4}"' bash "$k0s" "$controller_data" "$programs" "${own[@]}"
 }
 
-# The pod's output is the sign that it runs. Asking the API would take processor time from the start.
+# Watch the pod's log to see that it runs. Polling the API would use CPU time, and slow down the start.
 start_and_wait_for_pod() {
     local started=$EPOCHREALTIME deadline=$((SECONDS + POD_WITHIN))
     rm -rf "$disk"/host/var/log/pods/default_first-*
@@ -78,8 +79,8 @@ spec:
 END
 
 start_and_wait_for_pod "first start to the first pod"
-# SQLite's WAL grows for its first 4 MiB, some idle hours, and is overwritten from then on, which costs less. This skips those hours,
-# and adds to the memory of k0s.
+# SQLite's WAL grows to 4 MiB, which takes some hours on an idle node. Then it is overwritten in place, which costs fewer writes.
+# Filling it skips those hours, but increases the memory use of k0s.
 if [ -n "${FILL_WAL:-}" ]; then
     for key in 1 2 3; do
         head -c 1000000 /dev/zero | "$host" --enter "$disk" "$programs/etcdctl" --endpoints unix:///run/k0s/kine/kine.sock put "/filler/$key" >/dev/null

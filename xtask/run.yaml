@@ -1,5 +1,5 @@
-# Configuration of `make run` where it runs pods. The cluster's host has a network of its own, so kubeconfigs must name its address
-# and not localhost, or they would not work on this machine.
+# The configuration of `make run` when it runs pods. The cluster has its own network namespace, so kubeconfigs must name its address.
+# With localhost they would not work outside of that namespace.
 spec:
   api:
     onlyBindToAddress: true

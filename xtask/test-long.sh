@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The check before a release. Runs the named parts or groups of xtask/test/long-parts.sh, or all, and goes on after one has failed.
+# The check before a release. Runs the named parts or groups of xtask/test/long-parts.sh, or all, and continues after a failure.
 #
 # Usage, as root: make test-long [PART='[--list | --again] [PART | GROUP]...']
 #
@@ -19,7 +19,7 @@ readonly CHANGES_PARTS=(FUZZ_SECONDS SOAK_DURATION K0S_KUBERNETES K0S_TEST_OLD_K
 # A part that takes longer is marked, but does not fail: the machine may be slow, or its caches empty.
 readonly PART_SECONDS_MAX=3600
 
-# Prints why a result would say nothing about the commit, or nothing.
+# Prints the reason why results would not be valid for the commit. Prints nothing if they would be valid.
 obstacle() {
     local variable changes
     for variable in "${CHANGES_PARTS[@]}"; do
@@ -34,7 +34,7 @@ obstacle() {
     fi
 }
 
-# Succeeds if results belong to the commit. After one failure it fails for the rest of the run.
+# Succeeds if results can be saved for the commit. After it has failed once, it fails for the rest of the run.
 is_remembering() {
     [ -z "$reason" ] || return 1
     reason=$(obstacle)

@@ -16,7 +16,7 @@ eventually() {
     done
 }
 
-# The k0s commands wait for the pods, because they keep an emulated processor busy for long.
+# Wait for the pods before running any k0s command, because each command keeps the emulated processor busy for a long time.
 passes_the_check() {
     eventually pgrep -x coredns
     eventually pgrep -x metrics-server
@@ -49,5 +49,5 @@ passes_the_check
 step "a single node runs pods"
 docker restart --time 60 k0s
 passes_the_check
-step "it has survived a restart"
+step "the node has survived a restart"
 echo "all checks passed"

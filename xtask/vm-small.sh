@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Shows that a small machine runs ten pods and replaces them in a rolling update. vm.sh runs this on a host of host.sh, with the command
-# that boots the virtual machine. The controller of a worker runs here, and so does kubectl.
+# Shows that a small machine runs ten pods and replaces them in a rolling update. vm.sh runs this through host.sh, and passes the command
+# that boots the virtual machine. kubectl runs outside of that machine, and so does the controller if the machine is a worker.
 #
 # Usage: xtask/vm-small.sh worker|single K0S DIR QEMU [ARGUMENT...]
 set -euo pipefail
@@ -62,7 +62,7 @@ spec:
   progressDeadlineSeconds: $WITHIN
   selector: {matchLabels: {app: web}}
   template:
-    # One shim for all. Ten of their own take 50 MB, and leave a worker too little for the code of its programs.
+    # All pods share one containerd shim. Ten shims take 50 MB, which leaves a worker too little memory for the code of its programs.
     metadata: {labels: {app: web}, annotations: {io.containerd.runc.v2.group: web}}
     spec:
       terminationGracePeriodSeconds: 1

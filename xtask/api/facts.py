@@ -1,6 +1,6 @@
 """Turns rustdoc's JSON into facts about public items. Code that uses an item compiles for as long as its facts hold.
 
-An addition that breaks such code ends a fact, too: a struct that callers can build "has only" its fields.
+An addition can break such code, too. So a struct that callers can build has the fact that it "has only" its fields.
 Facts name our types by a public path, never by the place of their definition, so an item may move behind a re-export.
 """
 
@@ -131,7 +131,7 @@ class Api:
 
 
 class Crate:
-    """One JSON document. Its ids mean nothing in another."""
+    """One JSON document. Its ids are valid only within that document."""
 
     def __init__(self, api, document):
         self.api, self.index, self.paths, self.root = api, document["index"], document["paths"], document["root"]
@@ -139,7 +139,7 @@ class Crate:
         self.self_type = None
 
     def items(self, ids):
-        """The public ones of these items. Variants and the members of traits have no visibility of their own."""
+        """The public items among these ids. Variants and the members of traits have no visibility of their own."""
         found = (self.index.get(str(number)) for number in ids)
         return [item for item in found if item and item["visibility"] in ("public", "default")]
 

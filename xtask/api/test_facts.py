@@ -13,7 +13,7 @@ from facts import Api, broken, newly_frozen
 UNNAMED_TYPE = "mod m { pub struct S; impl S { pub fn f(&self) {} } } pub fn s() -> m::S {}"
 TWINS = "pub mod a { pub struct S; } pub mod b { pub struct S; }"
 
-# Code, a piece of it, the piece's replacement, and text of a fact that is lost.
+# Each case has code, a piece of that code, the piece's replacement, and a part of the fact that the change breaks.
 BREAKS = [
     ("pub fn f() {}", "pub", "pub(crate)", "fn()"),
     ("pub fn f(_: u8) {}", "u8", "u16", "fn(u8)"),
@@ -58,7 +58,7 @@ BREAKS = [
     ("pub trait T {}", "{}", "{ #[doc(hidden)] fn f(&self); }", "requires only"),
 ]
 
-# Code before and after.
+# Each case has the code before and after a compatible change.
 COMPATIBLE = [
     ("pub struct S; pub fn f(_: S) {}", "mod m { pub struct S; pub fn f(_: S) {} } pub use m::*;"),
     ("pub struct Old; pub fn f(_: Old) {}", "pub struct N; pub use N as Old; pub fn f(_: N) {}"),

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the database servers that Debian does not have, once, if the machine has micromamba. Tests that lack one say so themselves.
+# Installs the database servers that Debian does not have, once, if the machine has micromamba. A test reports a missing server itself.
 #
 # No server runs as root, and other users can't enter root's home. So root's copies are below /var/cache.
 # conformance/testkit/src/database/engine.rs looks for them in the same places.

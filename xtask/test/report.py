@@ -51,7 +51,7 @@ def main(directory, status):
     failures = [test for test in tests if has_failed(test)]
     for test in failures:
         print(f"failed: {test.get('classname')} {test.get('name')}")
-    # The runner sees a test that could not run as one that has passed.
+    # nextest counts a test that could not run on this machine as passed.
     not_run = lines(directory / "not-run")
     for line in not_run:
         print(f"not run: {line}")

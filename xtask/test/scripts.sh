@@ -27,7 +27,7 @@ done < <(
 vet() {
     local dir=$1 findings package=(.)
     [ "$(go -C "$dir" env GOMOD)" != /dev/null ] || mapfile -t package < <(find "$dir" -maxdepth 1 -name '*.go' -printf '%f\n')
-    # With the flags of xtask/src/go.rs, the build uses the packages that are compiled here.
+    # These are the flags of xtask/src/go.rs, so that the later build can reuse the packages that go vet compiles.
     findings=$(CGO_ENABLED=0 GOGC=400 go -C "$dir" vet -tags grpcnotrace -trimpath -gcflags='all=-dwarf=false -c=1 -d=gcstart=512' "${package[@]}" 2>&1) && return
     ! grep -vE '^(#|go: downloading )' <<<"$findings" | sed "s|^\(\./\)\?|$dir/|" |
         grep -vFf <(sed 's/$/:/' "$here/unlinted.txt")
