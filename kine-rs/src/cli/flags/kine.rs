@@ -57,13 +57,13 @@ const FOR_TLS: [&str; 3] = ["server_cert_file", "server_key_file", "trusted_ca_f
 
 #[derive(Debug, clap::Args)]
 pub(super) struct DatabaseTls {
-    /// CA that has signed the certificate of the database server
+    /// File with the CA that must have signed the certificate of the database server
     #[arg(long, env = "KINE_CA_FILE", value_parser = PathBuf::from_str)]
     ca_file: Option<PathBuf>,
-    /// Certificate of this server for the database server
+    /// File with the client certificate that this server presents to the database server
     #[arg(long, env = "KINE_CERT_FILE", value_parser = PathBuf::from_str)]
     cert_file: Option<PathBuf>,
-    /// Key of --cert-file
+    /// File with the private key for --cert-file
     #[arg(long, env = "KINE_KEY_FILE", value_parser = PathBuf::from_str)]
     key_file: Option<PathBuf>,
     /// Accept any certificate of the database server
@@ -90,7 +90,7 @@ impl From<DatabaseTls> for SqlTls {
     after_help = "To create a database from a snapshot of etcd or of kine, use `kine snapshot restore`. See `kine snapshot --help`."
 )]
 pub struct Args {
-    /// Address to listen on: host:port, tcp://host:port, or unix:///path, with TLS when there is a certificate
+    /// Address to listen on: host:port, tcp://host:port, or unix:///path. TLS is used if a certificate and its key are given
     #[arg(long, env = "KINE_LISTEN_ADDRESS", default_value = "0.0.0.0:2379")]
     listen_address: String,
     /// Database: sqlite:///path/to/file (default ./db/state.db), postgres://user:password@host:port/database,
@@ -105,13 +105,13 @@ pub struct Args {
     endpoint: String,
     #[command(flatten)]
     database_tls: DatabaseTls,
-    /// Certificate of this server for its clients
+    /// File with the TLS certificate that this server presents to its clients
     #[arg(long, env = "KINE_SERVER_CERT_FILE", value_parser = PathBuf::from_str)]
     server_cert_file: Option<PathBuf>,
-    /// Key of --server-cert-file
+    /// File with the private key for --server-cert-file
     #[arg(long, env = "KINE_SERVER_KEY_FILE", value_parser = PathBuf::from_str)]
     server_key_file: Option<PathBuf>,
-    /// Clients must show a certificate signed by this CA
+    /// File with a CA; every client must present a certificate that this CA has signed
     #[arg(long, env = "KINE_TRUSTED_CA_FILE", value_parser = PathBuf::from_str)]
     trusted_ca_file: Option<PathBuf>,
     /// Address for /metrics, /health and /version; 0 turns them off. Without a host, only this machine can connect, or any
@@ -126,7 +126,7 @@ pub struct Args {
     #[arg(long, env = "KINE_METRICS_ENABLE_PROFILING", value_parser = parse_bool, num_args = 0..=1, hide = true,
         require_equals = true, default_missing_value = "true", default_value = "false")]
     metrics_enable_profiling: bool,
-    /// Interval of periodic progress notifications
+    /// Time between two progress notifications to a watch that has no events
     #[arg(long, env = "KINE_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value = "5s", value_parser = parse_positive_duration)]
     watch_progress_notify_interval: Duration,
     /// etcd release to report to clients
@@ -216,7 +216,7 @@ struct Pool {
     s3_profile: Option<String>,
     #[arg(long)]
     s3_ca_bundle: Option<String>,
-    /// Of PostgreSQL and MySQL
+    /// The Go kine uses this flag for PostgreSQL and MySQL
     #[arg(long, env = "KINE_SCHEMA_MIGRATION", hide = true)]
     schema_migration: Option<String>,
 }

@@ -41,7 +41,7 @@ struct Target {
     /// Database to restore into: sqlite:///path/to/file, postgres://... or mysql://...; it must not contain a store yet
     #[arg(long, env = "KINE_ENDPOINT", hide_env_values = true, required_unless_present = "data_dir")]
     endpoint: Option<String>,
-    /// Create a member's data directory instead of a database, for running this program under the name etcd
+    /// Create a member's data directory instead of a database, for running the kine binary under the name etcd
     #[arg(long, conflicts_with = "endpoint")]
     data_dir: Option<PathBuf>,
     #[command(flatten)]

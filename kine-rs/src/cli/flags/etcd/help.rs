@@ -16,8 +16,8 @@ pub const USAGE: &str = "Usage:
     Show all flags.
 
   etcd --config-file
-    Take all settings from this file; flags and variables have no effect then. Times in it are whole nanoseconds or
-    texts such as \"10m\".
+    Read all settings from the given file, and ignore other flags and environment variables. A duration in the file
+    is a whole number of nanoseconds or a text such as \"10m\".
 ";
 
 /// Lists all flags with their defaults, for standard output.
@@ -33,8 +33,8 @@ pub fn help() -> String {
             };
             let note = match flag.effect {
                 Effect::Some => "",
-                Effect::None => " Without effect here.",
-                Effect::Refused => " Refused here.",
+                Effect::None => " This flag has no effect here.",
+                Effect::Refused => " This flag is not supported here, and is refused.",
             };
             writeln!(text, "  --{} '{default}'\n    {}{note}", flag.name, flag.about).expect("text grows");
             if flag.kind == Kind::Gates {
@@ -46,8 +46,9 @@ pub fn help() -> String {
             }
         }
     }
-    text + "\nAn unsafe flag gives up what this server otherwise promises: that an acknowledged write is never lost.\n\n\
-            Beyond etcd's flags, --serving-nice sets the nice value of the threads that serve requests, from -20 to 0. The default is -5.\n"
+    text + "\nWith an unsafe flag, this server no longer guarantees that an acknowledged write is never lost.\n\n\
+            The flag --serving-nice does not exist in etcd. It sets the nice value of the threads that serve requests, \
+            from -20 to 0. The default is -5.\n"
 }
 
 fn is_in_usage(flag: &Flag) -> bool {

@@ -84,7 +84,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         "Member",
         &[
             Flag::new("name", Kind::Text, "default", "Name of this member."),
-            Flag::new("data-dir", Kind::Text, "", "Directory of the data."),
+            Flag::new("data-dir", Kind::Text, "", "Directory in which this member stores its data."),
             Flag::new(
                 "wal-dir",
                 Kind::Text,
@@ -95,108 +95,109 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "snapshot-count",
                 Kind::Uint,
                 "10000",
-                "Changes after which the raft log is cut by a snapshot.",
+                "Number of changes after which a snapshot shortens the raft log.",
             )
             .without_effect(),
             Flag::new(
                 "heartbeat-interval",
                 Kind::Uint,
                 "100",
-                "Milliseconds between heartbeats of a leader.",
+                "Milliseconds between two heartbeats that the leader sends.",
             ),
             Flag::new(
                 "election-timeout",
                 Kind::Uint,
                 "1000",
-                "Milliseconds without a leader before an election.",
+                "Milliseconds for which a member waits for the leader before it starts an election.",
             ),
             Flag::new(
                 "initial-election-tick-advance",
                 Kind::Bool,
                 "true",
-                "Whether a member that starts shortens its first election.",
+                "Shorten the wait for the first election after this member starts.",
             )
             .without_effect(),
             Flag::new(
                 "listen-peer-urls",
                 Kind::Urls,
                 "http://localhost:2380",
-                "URLs to listen on for other members.",
+                "URLs on which this member accepts connections from other members.",
             ),
             Flag::new(
                 "listen-client-urls",
                 Kind::Urls,
                 "http://localhost:2379",
-                "URLs to listen on for clients: gRPC, and HTTP unless --listen-client-http-urls is given.",
+                "URLs on which this member serves clients. They serve gRPC, and also HTTP unless --listen-client-http-urls is set.",
             ),
             Flag::new(
                 "listen-client-http-urls",
                 Kind::Urls,
                 "",
-                "URLs to listen on for HTTP alone; those of --listen-client-urls are for gRPC alone then.",
+                "URLs that serve only HTTP. If this flag is set, the URLs in --listen-client-urls serve only gRPC.",
             ),
-            Flag::new("max-snapshots", Kind::Uint, "5", "Snapshot files to keep; 0: all.")
+            Flag::new("max-snapshots", Kind::Uint, "5", "Number of snapshot files to keep. 0 keeps all files.")
                 .without_effect()
                 .deprecated("--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
-            Flag::new("max-wals", Kind::Uint, "5", "Files of the raft log to keep; 0: all.").without_effect(),
+            Flag::new("max-wals", Kind::Uint, "5", "Number of raft log files to keep. 0 keeps all files.").without_effect(),
             Flag::new(
                 "memory-mlock",
                 Kind::Bool,
                 "false",
-                "Keep this process in memory: none of it is swapped out.",
+                "Lock the memory of this process, so that it is never swapped out.",
             ),
             Flag::new(
                 "quota-backend-bytes",
                 Kind::Int,
                 "0",
-                "Size of the database, in bytes, at which writes are refused and an alarm is raised; 0: 2 GiB.",
+                "Size of the database, in bytes, at which writes are refused and an alarm is raised. 0 means 2 GiB.",
             ),
             Flag::new(
                 "backend-bbolt-freelist-type",
                 Kind::Text,
                 "map",
-                "How bbolt keeps account of free pages: array or map.",
+                "Data structure in which bbolt tracks its free pages: array or map.",
             )
             .without_effect(),
             Flag::new(
                 "backend-batch-interval",
                 Kind::Duration,
                 "0",
-                "Longest time before bbolt commits what waits.",
+                "Longest time for which bbolt collects changes before it commits them.",
             )
             .without_effect(),
             Flag::new(
                 "backend-batch-limit",
                 Kind::Int,
                 "0",
-                "Most operations before bbolt commits what waits.",
+                "Largest number of operations that bbolt collects before it commits them.",
             )
             .without_effect(),
-            Flag::new("max-txn-ops", Kind::Uint, "128", "Most operations of one transaction."),
-            Flag::new("max-request-bytes", Kind::Uint, "1572864", "Largest request of a client, in bytes."),
+            Flag::new("max-txn-ops", Kind::Uint, "128", "Refuse a transaction that has more than this many operations."),
+            Flag::new("max-request-bytes", Kind::Uint, "1572864", "Refuse a client's request that is larger than this many bytes."),
             Flag::new(
                 "max-concurrent-streams",
                 Kind::Uint32,
                 "4294967295",
-                "Most streams a client may have open on one connection.",
+                "Largest number of streams that a client may have open on one connection.",
             ),
             Flag::new(
                 "grpc-keepalive-min-time",
                 Kind::Duration,
                 "5s",
-                "Shortest time between two pings of a client with a request under way; clients that ping more often are disconnected.",
+                "Shortest time allowed between two pings of a client that has a request in progress. A client that pings more \
+                 often is disconnected.",
             ),
             Flag::new(
                 "grpc-keepalive-interval",
                 Kind::Duration,
                 "2h",
-                "Time between pings of the server that find out whether a client is still there; 0: no pings.",
+                "Time between the pings with which the server checks that a client is still connected. 0 turns the pings off.",
             ),
             Flag::new(
                 "grpc-keepalive-timeout",
                 Kind::Duration,
                 "20s",
-                "Time a client has to answer such a ping before its connection is closed; 0: 20s.",
+                "Close a client's connection if the client does not answer a ping within this time. 0 means 20s.",
             ),
             Flag::new(
                 "socket-reuse-port",
@@ -208,19 +209,19 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "socket-reuse-address",
                 Kind::Bool,
                 "false",
-                "Bind ports that old connections still hold (SO_REUSEADDR). Always so.",
+                "Allow listening on a port that old connections still use (SO_REUSEADDR). This is always on here.",
             ),
             Flag::new("enable-grpc-gateway", Kind::Bool, "true", "Serve the JSON gateway at /v3/."),
-            Flag::new("raft-read-timeout", Kind::Duration, "5s", "Longest wait for another member's bytes.")
+            Flag::new("raft-read-timeout", Kind::Duration, "5s", "Time limit for reading from a connection to another member.")
                 .without_effect(),
             Flag::new(
                 "raft-write-timeout",
                 Kind::Duration,
                 "5s",
-                "Longest wait until another member takes bytes.",
+                "Time limit for writing to a connection to another member.",
             )
             .without_effect(),
-            Flag::new("feature-gates", Kind::Gates, "", "Features to switch, as Name=true,Name=false."),
+            Flag::new("feature-gates", Kind::Gates, "", "Features to turn on or off, in the form Name=true,Name=false."),
         ],
     ),
     (
@@ -230,110 +231,111 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "initial-advertise-peer-urls",
                 Kind::Urls,
                 "http://localhost:2380",
-                "URLs at which other members reach this one; with the token they make its id.",
+                "URLs at which other members reach this member. The member's ID is computed from these URLs and --initial-cluster-token.",
             ),
             Flag::new(
                 "initial-cluster",
                 Kind::Text,
                 "",
-                "Members of the first start, as name=URL,name=URL; empty: this member alone.",
+                "Members of the cluster at the first start, in the form name=URL,name=URL. If it is empty, this member is the only one.",
             ),
             Flag::new(
                 "initial-cluster-state",
                 Kind::OneOf(&["new", "existing"]),
                 "new",
-                "Whether the first start makes a cluster (new) or joins one (existing).",
+                "At the first start, create a cluster (new) or join a running cluster (existing).",
             ),
             Flag::new(
                 "initial-cluster-token",
                 Kind::Text,
                 "etcd-cluster",
-                "Text that differs from cluster to cluster: the ids of the first start depend on it.",
+                "A text that is unique to this cluster. The IDs of the cluster and of its first members are computed from it.",
             ),
             Flag::new(
                 "advertise-client-urls",
                 Kind::Urls,
                 "http://localhost:2379",
-                "URLs that clients are told to use.",
+                "URLs at which clients reach this member, as shown in the list of members.",
             ),
-            Flag::new("discovery-token", Kind::Text, "", "Cluster to look for at --discovery-endpoints.")
+            Flag::new("discovery-token", Kind::Text, "", "Token that identifies this cluster at the discovery service.")
                 .refused(),
             Flag::new(
                 "discovery-endpoints",
                 Kind::Text,
                 "",
-                "Addresses of an etcd that knows the members of the first start.",
+                "Addresses of the discovery service, which is another etcd that lists the first members of this cluster.",
             )
             .refused(),
-            Flag::new("discovery-dial-timeout", Kind::Duration, "2s", "Longest wait for a connection to it.")
+            Flag::new("discovery-dial-timeout", Kind::Duration, "2s", "Time limit for connecting to the discovery service.")
                 .without_effect(),
-            Flag::new("discovery-request-timeout", Kind::Duration, "5s", "Longest wait for an answer of it.")
+            Flag::new("discovery-request-timeout", Kind::Duration, "5s", "Time limit for a request to the discovery service.")
                 .without_effect(),
-            Flag::new("discovery-keepalive-time", Kind::Duration, "2s", "Time between pings to it.")
+            Flag::new("discovery-keepalive-time", Kind::Duration, "2s", "Time between two pings to the discovery service.")
                 .without_effect(),
             Flag::new(
                 "discovery-keepalive-timeout",
                 Kind::Duration,
                 "6s",
-                "Longest wait for the answer to a ping.",
+                "Time limit for the discovery service's answer to a ping.",
             )
             .without_effect(),
-            Flag::new("discovery-insecure-transport", Kind::Bool, "true", "Talk to it without TLS.")
+            Flag::new("discovery-insecure-transport", Kind::Bool, "true", "Connect to the discovery service without TLS.")
                 .without_effect(),
             Flag::new(
                 "discovery-insecure-skip-tls-verify",
                 Kind::Bool,
                 "false",
-                "Take any certificate of it.",
+                "Accept any certificate that the discovery service presents.",
             )
             .without_effect(),
-            Flag::new("discovery-cert", Kind::Text, "", "Certificate to show it.").without_effect(),
-            Flag::new("discovery-key", Kind::Text, "", "Key of --discovery-cert.").without_effect(),
-            Flag::new("discovery-cacert", Kind::Text, "", "CA its certificate must be signed by.")
+            Flag::new("discovery-cert", Kind::Text, "", "File with the client certificate that this member presents to the discovery service.").without_effect(),
+            Flag::new("discovery-key", Kind::Text, "", "File with the private key for --discovery-cert.").without_effect(),
+            Flag::new("discovery-cacert", Kind::Text, "", "File with the CA that must have signed the certificate of the discovery service.")
                 .without_effect(),
-            Flag::new("discovery-user", Kind::Text, "", "User to log in with, as name or name:password.")
+            Flag::new("discovery-user", Kind::Text, "", "User with which this member logs in to the discovery service, as name or name:password.")
                 .without_effect(),
             Flag::new("discovery-password", Kind::Text, "", "Password of --discovery-user.").without_effect(),
             Flag::new(
                 "discovery-fallback",
                 Kind::OneOf(&["exit", "proxy"]),
                 "exit",
-                "What to do when that fails; exit is the only choice left.",
+                "Action to take if discovery fails. The only supported value is exit.",
             ),
             Flag::new(
                 "discovery-srv",
                 Kind::Text,
                 "",
-                "DNS domain whose SRV records name the members of the first start.",
+                "DNS domain whose SRV records list the first members of the cluster.",
             )
             .refused(),
-            Flag::new("discovery-srv-name", Kind::Text, "", "Suffix of the service's name in those records.")
+            Flag::new("discovery-srv-name", Kind::Text, "", "Suffix of the service name in the SRV records of --discovery-srv.")
                 .without_effect(),
             Flag::new(
                 "strict-reconfig-check",
                 Kind::Bool,
                 "true",
-                "Refuse changes of membership that would lose the quorum.",
+                "Refuse to add or remove a member if the cluster would then lose its quorum.",
             ),
-            Flag::new("pre-vote", Kind::Bool, "true", "Ask before an election whether it could be won.")
+            Flag::new("pre-vote", Kind::Bool, "true", "Start an election only after the other members have confirmed that this member could win it.")
                 .without_effect(),
             Flag::new(
                 "auto-compaction-retention",
                 Kind::Text,
                 "0",
-                "History to keep, as hours, a time or a number of revisions; 0: all.",
+                "Amount of history that automatic compaction keeps: a number of hours, a duration or a number of revisions. 0 \
+                 keeps all history.",
             ),
             Flag::new(
                 "auto-compaction-mode",
                 Kind::Text,
                 "periodic",
-                "What --auto-compaction-retention counts: periodic for time, revision for revisions.",
+                "Meaning of --auto-compaction-retention: a time (periodic) or a number of revisions (revision).",
             ),
             Flag::new(
                 "v2-deprecation",
                 Kind::SomeOf(V2_STAGES),
                 "write-only",
-                "Stage of the removal of etcd's v2 store; there is none here.",
+                "Stage of the removal of etcd's v2 store, which this server does not have.",
             )
             .without_effect()
             .deprecated(
@@ -345,95 +347,95 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
     (
         "Security",
         &[
-            Flag::new("cert-file", Kind::Text, "", "Certificate to show clients."),
-            Flag::new("key-file", Kind::Text, "", "Key of --cert-file."),
+            Flag::new("cert-file", Kind::Text, "", "File with the TLS certificate that this server presents to clients."),
+            Flag::new("key-file", Kind::Text, "", "File with the private key for --cert-file."),
             Flag::new(
                 "client-cert-auth",
                 Kind::Bool,
                 "false",
-                "Clients must show a certificate; its common name is the user when authentication is on.",
+                "Require a certificate from every client. If authentication is on, the certificate's common name is the user name.",
             ),
-            Flag::new("client-cert-file", Kind::Text, "", "Certificate this server would show as a client.")
+            Flag::new("client-cert-file", Kind::Text, "", "File with the certificate that this server presents when it acts as a client.")
                 .without_effect(),
-            Flag::new("client-key-file", Kind::Text, "", "Key of --client-cert-file.").without_effect(),
-            Flag::new("client-crl-file", Kind::Text, "", "Certificates of clients that are revoked."),
+            Flag::new("client-key-file", Kind::Text, "", "File with the private key for --client-cert-file.").without_effect(),
+            Flag::new("client-crl-file", Kind::Text, "", "File that lists the revoked certificates of clients (a CRL)."),
             Flag::new(
                 "client-cert-allowed-hostname",
                 Kind::Text,
                 "",
-                "Host names; a client's certificate must be valid for one of them.",
+                "Accept a client's certificate only if it is valid for one of these host names.",
             ),
-            Flag::new("trusted-ca-file", Kind::Text, "", "CA that clients' certificates must be signed by."),
-            Flag::new("auto-tls", Kind::Bool, "false", "Make a certificate for clients, signed by itself."),
-            Flag::new("peer-cert-file", Kind::Text, "", "Certificate to show other members."),
-            Flag::new("peer-key-file", Kind::Text, "", "Key of --peer-cert-file."),
-            Flag::new("peer-client-cert-auth", Kind::Bool, "false", "Other members must show a certificate."),
+            Flag::new("trusted-ca-file", Kind::Text, "", "File with the CA that must have signed the certificates of clients."),
+            Flag::new("auto-tls", Kind::Bool, "false", "Create a self-signed certificate for the connections from clients."),
+            Flag::new("peer-cert-file", Kind::Text, "", "File with the TLS certificate that this member presents to other members."),
+            Flag::new("peer-key-file", Kind::Text, "", "File with the private key for --peer-cert-file."),
+            Flag::new("peer-client-cert-auth", Kind::Bool, "false", "Require a certificate from every member that connects to this member."),
             Flag::new(
                 "peer-client-cert-file",
                 Kind::Text,
                 "",
-                "Certificate to show when calling other members.",
+                "File with the certificate that this member presents when it connects to another member.",
             ),
-            Flag::new("peer-client-key-file", Kind::Text, "", "Key of --peer-client-cert-file."),
+            Flag::new("peer-client-key-file", Kind::Text, "", "File with the private key for --peer-client-cert-file."),
             Flag::new(
                 "peer-trusted-ca-file",
                 Kind::Text,
                 "",
-                "CA that members' certificates must be signed by.",
+                "File with the CA that must have signed the certificates of other members.",
             ),
             Flag::new(
                 "peer-cert-allowed-cn",
                 Kind::Text,
                 "",
-                "Common names; a member's certificate must have one of them.",
+                "Accept another member's certificate only if it has one of these common names.",
             ),
             Flag::new(
                 "peer-cert-allowed-hostname",
                 Kind::Text,
                 "",
-                "Host names; a member's certificate must be valid for one of them.",
+                "Accept another member's certificate only if it is valid for one of these host names.",
             ),
             Flag::new(
                 "peer-auto-tls",
                 Kind::Bool,
                 "false",
-                "Make a certificate for members, signed by itself.",
+                "Create a self-signed certificate for the connections between members.",
             ),
             Flag::new(
                 "self-signed-cert-validity",
                 Kind::Uint,
                 "1",
-                "Years for which certificates made here are valid.",
+                "Number of years after which the certificates from --auto-tls and --peer-auto-tls expire.",
             ),
-            Flag::new("peer-crl-file", Kind::Text, "", "Certificates of members that are revoked."),
+            Flag::new("peer-crl-file", Kind::Text, "", "File that lists the revoked certificates of members (a CRL)."),
             Flag::new(
                 "cipher-suites",
                 Kind::Text,
                 "",
-                "Suites of TLS 1.2 to offer, by their names; empty: all that are safe.",
+                "Names of the cipher suites to offer with TLS 1.2. If it is empty, all secure suites are offered.",
             ),
-            Flag::new("cors", Kind::Origins, "*", "Origins whose pages may read answers; * or empty: all."),
+            Flag::new("cors", Kind::Origins, "*", "Origins of the web pages that may read this server's responses (CORS). An empty value or * allows all origins."),
             Flag::new(
                 "host-whitelist",
                 Kind::Text,
                 "*",
-                "Hosts that requests without TLS may be addressed to; * or empty: all.",
+                "Host names to which a request without TLS may be addressed. An empty value or * allows all names.",
             ),
-            Flag::new("tls-min-version", Kind::Text, "TLS1.2", "Lowest version of TLS: TLS1.2 or TLS1.3."),
+            Flag::new("tls-min-version", Kind::Text, "TLS1.2", "Oldest version of TLS to accept: TLS1.2 or TLS1.3."),
             Flag::new(
                 "tls-max-version",
                 Kind::Text,
                 "",
-                "Highest version of TLS: TLS1.2 or TLS1.3; empty: TLS1.3.",
+                "Newest version of TLS to accept: TLS1.2 or TLS1.3. An empty value means TLS1.3.",
             ),
         ],
     ),
     (
         "Auth",
         &[
-            Flag::new("auth-token", Kind::Text, "simple", "Kind of tokens: simple, or jwt with its options."),
-            Flag::new("bcrypt-cost", Kind::Uint, "10", "Cost of hashing a password, from 4 to 31."),
-            Flag::new("auth-token-ttl", Kind::Uint, "300", "Seconds an unused token lives."),
+            Flag::new("auth-token", Kind::Text, "simple", "Kind of token that a client gets when it logs in: simple, or jwt followed by its options."),
+            Flag::new("bcrypt-cost", Kind::Uint, "10", "Cost factor with which bcrypt hashes passwords, from 4 to 31."),
+            Flag::new("auth-token-ttl", Kind::Uint, "300", "Number of seconds after which an unused token expires."),
         ],
     ),
     (
@@ -443,20 +445,20 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "enable-pprof",
                 Kind::Bool,
                 "false",
-                "Serve Go's profiles at /debug/pprof/; there is no Go in this program.",
+                "Serve Go's profiling data at /debug/pprof/. This server is not written in Go.",
             )
             .without_effect(),
             Flag::new(
                 "metrics",
                 Kind::Text,
                 "basic",
-                "Detail of /metrics: basic or extensive. Both are extensive here.",
+                "Level of detail of /metrics: basic or extensive. This server always serves the extensive metrics.",
             ),
             Flag::new(
                 "listen-metrics-urls",
                 Kind::Urls,
                 "",
-                "URLs to listen on for /metrics and health alone; https uses the certificate for clients.",
+                "URLs that serve only /metrics and the health checks. An https URL uses the same certificate as the client URLs.",
             ),
         ],
     ),
@@ -467,13 +469,13 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "logger",
                 Kind::Text,
                 "zap",
-                "Library that writes etcd's log; zap is the only choice left.",
+                "Logging library of etcd. The only supported value is zap.",
             ),
             Flag::new(
                 "log-outputs",
                 Kind::Text,
                 "default",
-                "Where the log goes: stderr, stdout, or files, separated by commas.",
+                "Destinations of the log, separated by commas: stderr, stdout or paths of files.",
             ),
             Flag::new(
                 "log-level",
@@ -481,24 +483,26 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "info",
                 "Lowest level to log: debug, info, warn, error, panic or fatal.",
             ),
-            Flag::new("log-format", Kind::Text, "json", "Form of the log: json or console."),
+            Flag::new("log-format", Kind::Text, "json", "Format of the log: json or console."),
             Flag::new(
                 "enable-log-rotation",
                 Kind::Bool,
                 "false",
-                "Begin a new log file when the one of --log-outputs is full.",
+                "Start a new log file when the file in --log-outputs reaches its size limit.",
             ),
             Flag::new(
                 "log-rotation-config-json",
                 Kind::Text,
                 ROTATION,
-                "When a log file is full and how long old ones stay: maxsize in MB, maxage in days, maxbackups in files (0: no limit), localtime in their names, compress with gzip.",
+                "Settings of log rotation, as JSON. maxsize is the size limit of a file in MB. maxage (days) and maxbackups \
+                 (files) limit the old files, and 0 means no limit. localtime puts the local time into their names, and compress \
+                 compresses them with gzip.",
             ),
             Flag::new(
                 "warning-unary-request-duration",
                 Kind::Duration,
                 "300ms",
-                "Time of a request above which it is logged.",
+                "Log a warning for every request that takes longer than this.",
             ),
         ],
     ),
@@ -511,7 +515,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "distributed-tracing-address",
                 Kind::Text,
                 "localhost:4317",
-                "Address of the collector.",
+                "Address of the collector that receives the traces.",
             )
             .without_effect(),
             Flag::new(
@@ -527,7 +531,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "distributed-tracing-sampling-rate",
                 Kind::Int,
                 "0",
-                "Traces to send out of a million.",
+                "Number of traces to send out of every million.",
             )
             .without_effect(),
         ],
@@ -539,67 +543,67 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "corrupt-check-time",
                 Kind::Duration,
                 "0s",
-                "Time between comparisons of all members' data; 0: five minutes, longer for large data.",
+                "Time between two checks that all members have the same data. 0 means five minutes, or longer for a large store.",
             ),
             Flag::new(
                 "compact-hash-check-time",
                 Kind::Duration,
                 "1m",
-                "Time between comparisons of all members' compactions.",
+                "Time between two checks that compaction had the same result on all members.",
             )
             .without_effect(),
             Flag::new(
                 "compaction-batch-limit",
                 Kind::Int,
                 "1000",
-                "Most revisions one step of a compaction drops.",
+                "Largest number of revisions that one step of a compaction removes.",
             )
             .without_effect(),
             Flag::new(
                 "peer-skip-client-san-verification",
                 Kind::Bool,
                 "false",
-                "Do not compare a member's address with its certificate.",
+                "Do not check that another member's certificate is valid for the address from which it connects.",
             )
             .without_effect(),
             Flag::new(
                 "watch-progress-notify-interval",
                 Kind::Duration,
                 "10m",
-                "Time between progress notifications of an idle watch.",
+                "Time between two progress notifications to a watch that has no events.",
             ),
             Flag::new(
                 "warning-apply-duration",
                 Kind::Duration,
                 "100ms",
-                "Time to apply a command above which it is logged.",
+                "Log a warning for every request that takes longer than this to apply.",
             ),
             Flag::new(
                 "bootstrap-defrag-threshold-megabytes",
                 Kind::Uint,
                 "0",
-                "Unused space, in MB, above which it is given back before serving; 0: never.",
+                "Defragment the database at the start if it has more than this many MB of unused space. 0 turns this off.",
             ),
-            Flag::new("max-learners", Kind::Int, "1", "Most members that only learn."),
+            Flag::new("max-learners", Kind::Int, "1", "Largest number of learners (members that do not vote yet) in the cluster."),
             Flag::new(
                 "compaction-sleep-interval",
                 Kind::Duration,
                 "10ms",
-                "Pause between steps of a compaction.",
+                "Pause between two steps of a compaction.",
             )
             .without_effect(),
             Flag::new(
                 "downgrade-check-time",
                 Kind::Duration,
                 "5s",
-                "Time between looks at whether a downgrade is complete.",
+                "Time between two checks whether a downgrade has finished.",
             )
             .without_effect(),
             Flag::new(
                 "snapshot-catchup-entries",
                 Kind::Uint,
                 "5000",
-                "Entries of the raft log kept for members that are behind.",
+                "Number of raft log entries to keep after a snapshot, so that a member that is behind can catch up.",
             )
             .without_effect(),
         ],
@@ -611,13 +615,13 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "force-new-cluster",
                 Kind::Bool,
                 "false",
-                "Make this member the only one of its cluster, when the others are lost for good.",
+                "Remove all other members from this member's cluster. Use it only if they are permanently lost.",
             ),
             Flag::new(
                 "unsafe-no-fsync",
                 Kind::Bool,
                 "false",
-                "Do not wait for the disk: acknowledged writes can be lost.",
+                "Do not wait until data is on the disk. Acknowledged writes can then be lost.",
             ),
         ],
     ),
@@ -628,9 +632,9 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "config-file",
                 Kind::Text,
                 "",
-                "File with all settings; flags and variables have no effect then.",
+                "File with all settings. If it is given, all other flags and environment variables are ignored.",
             ),
-            Flag::new("version", Kind::Bool, "false", "Show the version and end."),
+            Flag::new("version", Kind::Bool, "false", "Print the version and exit."),
             // Not a flag of etcd.
             Flag::new("serving-nice", Kind::Int, "-5", "Nice value of the threads that serve requests."),
         ],
