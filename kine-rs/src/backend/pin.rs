@@ -31,7 +31,7 @@ struct Used {
 
 /// The pin was left untouched or was held for too long: rows of the view may be gone.
 #[derive(Debug, thiserror::Error)]
-#[error("it was read too slowly: nothing for {} seconds, or for too long altogether", IDLE_MAX.as_secs())]
+#[error("the data was read too slowly: the reader paused for {} seconds, or took too long in total", IDLE_MAX.as_secs())]
 pub struct PinLost;
 
 impl Pin {

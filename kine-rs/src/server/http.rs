@@ -169,8 +169,8 @@ pub fn refuse_host(options: &Http, request: &Request<Body>) -> Option<Response<B
     Some(text(
         StatusCode::MISDIRECTED_REQUEST,
         format!(
-            "The host {host:?} is not one this server is known by, so a page that resolves its own name to it could be \
-             asking (CVE-2018-5702).\nUse TLS, or add the host to --host-whitelist.\n"
+            "The host {host:?} is not a known name of this server, so the request could be a DNS rebinding attack from a \
+             web page (CVE-2018-5702).\nUse TLS, or add the host to --host-whitelist.\n"
         ),
     ))
 }

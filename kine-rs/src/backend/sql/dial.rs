@@ -69,7 +69,7 @@ pub async fn dial(address: &Address, database: &str, max: Duration) -> Result<St
         for word in &settings.hidden {
             for shown in [format!("\"{word}\""), format!("parameter: {word}")] {
                 cause.reason =
-                    cause.reason.replace(&shown, "(one that follows the password: is an & not encoded?)");
+                    cause.reason.replace(&shown, "(name hidden, because it follows the password: write an & in the password as %26)");
             }
         }
         cause
@@ -83,7 +83,7 @@ pub async fn resolve(host: &Host, max: Duration) -> Result<Vec<Option<SocketAddr
         Host::Tcp { address: Some(address), port, .. } => vec![Some(SocketAddr::new(*address, *port))],
         Host::Tcp { name, port, .. } => {
             let lookup = timeout(max, tokio::net::lookup_host((name.as_str(), *port))).await;
-            let found = lookup.map_err(|_| Cause::outage("no answer in time from the name server"))?;
+            let found = lookup.map_err(|_| Cause::outage("the DNS server did not answer in time"))?;
             found?.map(Some).collect()
         }
     };
@@ -125,7 +125,7 @@ impl Dialer<'_> {
         let attempt = |target: Option<SocketAddr>| async move {
             let started = Instant::now();
             let logged_in = timeout(self.max, self.log_in(host, target, password)).await;
-            let stream = logged_in.map_err(|_| Cause::outage("no answer in time"))??;
+            let stream = logged_in.map_err(|_| Cause::outage("the database did not answer in time"))??;
             let mut learned = self.address.learned();
             learned.slowest_login = learned.slowest_login.max(Some(started.elapsed()));
             if self.address.route() == Route::Writable {
@@ -165,7 +165,7 @@ impl Dialer<'_> {
                 {
                     let (address, reason) = (self.address, first.reason);
                     tracing::warn!(
-                        "{address}: {reason}. The connection is not encrypted, which the endpoint allows"
+                        "{address}: {reason}. The connection is not encrypted, because the endpoint allows a fallback without TLS"
                     );
                 }
                 Ok(stream)
@@ -248,7 +248,7 @@ fn password(settings: &Settings, host: &Host) -> Result<(Vec<u8>, Option<String>
         Password::Listed { file, is_named } => Ok(match std::fs::read_to_string(file) {
             Ok(text) => match listed_password(&text, settings, host) {
                 Some(password) => (password.into_bytes(), None),
-                None => (Vec::new(), Some(format!("no line of {} matches", file.display()))),
+                None => (Vec::new(), Some(format!("no line of the password file {} matches this connection", file.display()))),
             },
             Err(error) => (Vec::new(), is_named.then(|| unreadable(file, error))),
         }),
@@ -272,7 +272,7 @@ async fn first_success<T>(
             Ok(Some((_, Ok(result)))) => return Ok(result),
             Ok(Some((label, Err(cause)))) => failed.push((label, cause)),
             Ok(None) => break,
-            // A first start goes on to create the database, without waiting for a silent server.
+            // A first start continues by creating the database, without waiting for a silent server.
             Err(_) if have_all_begun && has(&failed, Kind::NoDatabase) => break,
             Err(_) => {}
         }

@@ -23,7 +23,7 @@ pub(super) enum Kind {
     TooLarge,
     NoTable,
     NoDatabase,
-    /// Only a person can change it: a wrong password, a missing right, a newer format.
+    /// Only a person can fix the cause, such as a wrong password, a missing privilege or a newer format.
     Refused,
 }
 
@@ -33,12 +33,12 @@ impl Failure {
     }
 
     pub(super) fn timed_out(place: &impl ToString) -> Self {
-        let reason = "no answer in time".to_owned();
+        let reason = "the database did not answer in time".to_owned();
         Failure { place: place.to_string(), kind: Kind::Outage, reason }
     }
 
     pub(super) fn incomplete(place: &impl ToString) -> Self {
-        let reason = "it lacks commits that were acknowledged".to_owned();
+        let reason = "the database lacks commits that were acknowledged".to_owned();
         Failure { place: place.to_string(), kind: Kind::Outage, reason }
     }
 
@@ -65,8 +65,8 @@ const LOGIN: Class = (Kind::Refused, "check the user and the password");
 const PARAMETERS: Class = (Kind::Refused, "check the endpoint's parameters");
 const READ_ONLY: Class = (Kind::Outage, "writes need the primary server");
 const CROWDED: Class = (Kind::Outage, "allow more connections, or close some");
-const FULL: Class = (Kind::Full, "free some space");
-const NO_DATABASE: Class = (Kind::NoDatabase, "create it");
+const FULL: Class = (Kind::Full, "free some space on the database server");
+const NO_DATABASE: Class = (Kind::NoDatabase, "create the database");
 const RIGHTS: Class =
     (Kind::Refused, "the user must own the database, or be allowed to create and to change tables in it");
 
@@ -89,7 +89,7 @@ impl Cause {
     }
 
     pub fn tls(reason: impl ToString) -> Self {
-        let class = (Kind::Refused, "check the certificates and the parameters for TLS");
+        let class = (Kind::Refused, "check the certificates and the endpoint's TLS parameters");
         Cause { depends_on_tls: true, ..Cause::new(&reason.to_string(), class) }
     }
 
@@ -155,7 +155,8 @@ fn of_postgres(code: &str, message: &str) -> Class {
         "53300" => CROWDED,
         "26000" | "42P05" => (
             Kind::Refused,
-            "a pooler gives every transaction another session: add default_query_exec_mode=simple_protocol to the parameters",
+            "a connection pooler runs each transaction in a different session: add default_query_exec_mode=simple_protocol to the \
+             endpoint's parameters",
         ),
         "08P01" => of_pooler(message),
         "55000" if message.contains("not currently accepting connections") => LASTING,
@@ -180,7 +181,7 @@ fn of_pooler(message: &str) -> Class {
     } else if has(&["statement pooling"]) {
         (Kind::Refused, "set the pooler to transaction mode or session mode")
     } else if has(&["no such database"]) {
-        (Kind::Refused, "add it to the pooler's configuration")
+        (Kind::Refused, "add the database to the pooler's configuration")
     } else if message.starts_with("database") && has(&["does not exist"]) {
         NO_DATABASE
     } else {
@@ -194,7 +195,7 @@ fn of_mysql(number: u16, message: &str) -> Class {
         3118 | 3955 | 4151 => (Kind::Refused, "unlock the account"),
         1820 | 1862 => (Kind::Refused, "give the user a new password"),
         3159 => (Kind::Refused, "add tls=true or tls=skip-verify to the endpoint"),
-        1129 => (Kind::Refused, "clear the server's cache of hosts"),
+        1129 => (Kind::Refused, "flush the server's host cache"),
         1130 => (Kind::Refused, "create the user for this host"),
         1044 | 1142 | 1143 | 1227 | 1370 => RIGHTS,
         1665 => (Kind::Refused, "set binlog_format to ROW or MIXED"),

@@ -47,7 +47,7 @@ pub async fn check(connection: &mut Connection, address: &Address) -> Result<(),
     address.doubt_server();
     let reason = format!(
         "the server {} is outdated: it lacks commits that this process has seen on another server, so fenced_failover does not apply. \
-         Stop it, and start the real primary. If that primary is lost for good, accept the loss by running this in the database: \
+         Stop it, and start the real primary. If that primary is permanently lost, accept the loss by running this in the database: \
          INSERT INTO kine_records VALUES (0, '{acceptance}', '')",
         address.last_server()
     );

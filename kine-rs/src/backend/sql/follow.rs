@@ -85,7 +85,7 @@ async fn listen(address: Arc<Address>, shared: Arc<Shared>, has_notifications: A
     loop {
         tokio::select! {
             ended = pass_on(&address, &shared, &has_notifications) => if let Err(error) = ended {
-                tracing::debug!("notifications ended: {error}");
+                tracing::debug!("the database's notifications have stopped: {error}");
             },
             () = shared.listen_anew.notified() => {}
         }

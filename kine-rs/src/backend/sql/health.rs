@@ -70,7 +70,7 @@ impl Health {
         let observed = self.observed();
         let waiting = observed.asked.map(|asked| asked.elapsed()).unwrap_or_default();
         let stalled = observed.writing.filter(|since| since.elapsed() >= STALLED_AFTER);
-        let stalled = stalled.map(|since| Outage { since, reason: "a write does not commit".to_owned() });
+        let stalled = stalled.map(|since| Outage { since, reason: "a write is taking too long to commit".to_owned() });
         let wait = observed.wait.as_ref().map(|wait| format!("; {wait}")).unwrap_or_default();
         HealthReport {
             latency: observed.latency.map(|last| last.max(waiting)),

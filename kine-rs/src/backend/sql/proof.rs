@@ -56,7 +56,7 @@ pub async fn prove(
 ) -> Result<Sight, Failure> {
     let sight = prove_order(connection, address, shared).await?;
     if sight.known == Known::Forgotten {
-        return Err(Cause::outage("this process has to read all rows again").at(address));
+        return Err(Cause::outage("this process has fallen too far behind the database, and must read all rows again").at(address));
     }
     Ok(sight)
 }
@@ -96,7 +96,8 @@ pub async fn look(connection: &mut Connection, address: &Address, shared: &Share
     if cluster_id as u64 != shared.cluster_id {
         shared.doubt();
         address.doubt_server();
-        let reason = "it contains another store than at the start; correct the address, or restart all processes to use that store";
+        let reason = "it contains another store than at the start of this process; correct the endpoint, or restart all \
+                      processes to use that other store";
         return Err(Cause::outage(reason).at(address));
     }
     if format == schema::HALTED {

@@ -68,7 +68,7 @@ async fn examine(address: &Address, shared: &Shared, idle: &mut Option<Idle>) ->
         && let wait = String::from_utf8_lossy(&wait)
         && shared.health.waits(&wait)
     {
-        tracing::warn!("{address}: a write does not commit; {wait}");
+        tracing::warn!("{address}: a write is taking too long to commit; {wait}");
     }
     if is_postgres && quick(address, connection.count(END_SILENT)).await? > 0 {
         tracing::warn!("{address}: ended the session of an unresponsive process, which was blocking writes");

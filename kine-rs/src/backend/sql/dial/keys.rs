@@ -25,7 +25,7 @@ fn unusable(file: &Path, reason: impl std::fmt::Display) -> Cause {
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Cause> {
     let text = std::fs::read(file).map_err(|error| unusable(file, error))?;
     let found: Vec<_> = CertificateDer::pem_slice_iter(&text).flatten().collect();
-    if found.is_empty() { Err(unusable(file, "it has no certificate in PEM")) } else { Ok(found) }
+    if found.is_empty() { Err(unusable(file, "it has no certificate in PEM format")) } else { Ok(found) }
 }
 
 /// Loads the client's certificate and key. This function itself checks that they match, because rustls's check would refuse
@@ -42,7 +42,7 @@ pub fn identity(identity: &Identity, provider: &CryptoProvider) -> Result<Certif
             return Err(unusable(file, format!("the key is encrypted; {DECRYPT}")));
         }
         // The parser's error is left out, because it could show a line of the key.
-        _ => PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| unusable(file, "it has no key in PEM"))?,
+        _ => PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| unusable(file, "it has no key in PEM format"))?,
     };
     let key = provider.key_provider.load_private_key(key).map_err(|error| unusable(file, error))?;
     let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0])

@@ -102,7 +102,7 @@ fn response(
 ) -> Result<Vec<u8>, Cause> {
     let (mut response, proof) = (fixed_part(capabilities), counted(&exchange.begin()));
     if capabilities & LONG_AUTH_DATA == 0 && usize::from(proof[0]) + 1 != proof.len() {
-        return Err(Cause::refused("the password is longer than the server takes"));
+        return Err(Cause::refused("the password is longer than the server accepts"));
     }
     response.extend(login.user.bytes().chain([0]));
     response.extend(proof);

@@ -49,10 +49,10 @@ impl Plugin {
             Some(Plugin::Native) if options.refuses_native => "the endpoint has allowNativePasswords=false",
             Some(plugin) => return Ok(plugin),
             None if name == b"dialog" => "set pam_use_cleartext_plugin on the server",
-            None => "it is not supported, so give the user another one",
+            None => "that plugin is not supported, so give the database user a different plugin",
         };
         let name = String::from_utf8_lossy(name);
-        Err(Cause::refused(format!("the server asks for the login plugin {name}; {advice}")))
+        Err(Cause::refused(format!("the server requires the login plugin {name}; {advice}")))
     }
 }
 

@@ -78,14 +78,14 @@ async fn authenticate(
     };
     if !options.methods.contains(&method) {
         return Err(Cause::refused(format!(
-            "the server's method of login is {method}, which require_auth forbids"
+            "the server's authentication method is {method}, which require_auth forbids"
         )));
     }
     if step != SASL && options.channel_binding == ChannelBinding::Require {
         return Err(no_binding());
     }
     if step != ACCEPTED && login.password.is_empty() {
-        let reason = "the server asks for a password, and none is given; check the user and the password";
+        let reason = "the server requires a password, but no password is configured; check the user and the password";
         // pg_hba.conf can specify different methods for connections with and without TLS.
         return Err(Cause { depends_on_tls: true, ..Cause::refused(reason) });
     }
@@ -150,12 +150,12 @@ async fn expect_step(stream: &mut Stream, expected: u32) -> Result<Vec<u8>, Caus
 
 fn no_method() -> Cause {
     Cause::refused(
-        "the server asks for a login with Kerberos or OAuth, which is not supported; allow a password or a certificate in pg_hba.conf",
+        "the server requires a login with Kerberos or OAuth, which is not supported; allow a password or a certificate in pg_hba.conf",
     )
 }
 
 fn no_binding() -> Cause {
     Cause::refused(
-        "channel_binding=require needs TLS and a login with scram-sha-256 that the server binds to it",
+        "channel_binding=require needs TLS, a login with scram-sha-256, and a server that supports channel binding",
     )
 }

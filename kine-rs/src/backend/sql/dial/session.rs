@@ -151,7 +151,7 @@ impl Variables {
         }
         if self.is_on("wsrep_on") && self.is_on("wsrep_provider") && !options.has_single_primary {
             return Err(Cause::refused(format!(
-                "the server is a node of a Galera cluster (wsrep_on), whose locks hold on one node only, so writes through several nodes \
+                "the server is a node of a Galera cluster (wsrep_on), whose locks apply to one node only, so writes through several nodes \
                  would be lost. {ONE_NODE}"
             )));
         }
@@ -170,8 +170,8 @@ async fn refuse_several_primaries(stream: &mut Stream) -> Result<(), Cause> {
         Err(cause) if cause.kind == Kind::Outage => Err(cause),
         // If the user has no right to count the members, assume that there are several.
         _ => Err(Cause::refused(format!(
-            "the server uses Group Replication in multi-primary mode, whose locks hold on one node only, so answers would be wrong. Run \
-             SELECT group_replication_switch_to_single_primary_mode(). Or: {ONE_NODE}"
+            "the server uses Group Replication in multi-primary mode, whose locks apply to one node only, so answers would be wrong. Run \
+             SELECT group_replication_switch_to_single_primary_mode(). Alternatively: {ONE_NODE}"
         ))),
     }
 }
