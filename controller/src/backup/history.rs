@@ -70,7 +70,7 @@ pub fn state(
     (point, choice): (Point, Choice<'_>),
     is_wanted: impl Fn(&Name) -> bool,
 ) -> anyhow::Result<State> {
-    let (_, chain) = catalog.route(point, choice).context("cannot use the target")?;
+    let (_, chain) = catalog.route(point, choice).context("cannot use the backup target")?;
     let archive = &chain.archive.file;
     let mut values = BTreeMap::new();
     let mut sealed = Vec::new();
@@ -117,7 +117,7 @@ pub fn changes(
     selection: &Selection,
     mut visit: impl FnMut(Change) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let lineage = catalog.lineage(choice).map_err(anyhow::Error::msg).context("cannot use the target")?;
+    let lineage = catalog.lineage(choice).map_err(anyhow::Error::msg).context("cannot use the backup target")?;
     let mut files: Vec<_> = match choice.series.and_then(|name| lineage.place_of(name)) {
         Some(place) => lineage.line(place).changes().map(|(file, _)| file).collect(),
         None => lineage

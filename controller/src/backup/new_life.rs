@@ -118,7 +118,7 @@ async fn look(datastore: &Client, jumps: Jumps) -> io::Result<()> {
         Some(written) if now - written < RENEW_AFTER => return Ok(()),
         Some(written) if now - written >= JUMP_MIN && jumps == Jumps::Count => {
             tracing::warn!(
-                "the datastore has reverted to an earlier state, so k0s ends any running Plan, and every machine keeps its release"
+                "the datastore has reverted to an earlier state, so k0s stops any running Plan, and every machine keeps its release"
             );
             operations::end_upgrade(datastore, Cause::LostCommits, written + JUMP_MIN, &[]).await?;
         }

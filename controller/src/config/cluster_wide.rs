@@ -35,7 +35,7 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
     for name in ["backup", "history"].into_iter().filter(|name| spec[name].is_object()) {
         report.warn_of(
             &FieldPath::from("spec").child(name),
-            format!("spec.{name} is read from the file of each controller, not from this object"),
+            format!("spec.{name} is read from the configuration file of each controller, not from this object"),
         );
     }
     for path in NODE_OWN {
@@ -46,7 +46,7 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
     if ![None, own.spec.hardening].contains(&config.spec.hardening) {
         report.warn_of(
             &"spec.hardening".into(),
-            "spec.hardening is read from the file of each controller, not from this object",
+            "spec.hardening is read from the configuration file of each controller, not from this object",
         );
     }
     config.spec.hardening = own.spec.hardening;

@@ -148,7 +148,7 @@ impl Evidence {
         let next = minor.saturating_add(1);
         let way_out = match release.minor {
             own if own < minor => format!(
-                "Kubernetes cannot go back to an older version, so run 1.{minor}, or restore a backup from before the upgrade"
+                "Kubernetes cannot be downgraded, so run 1.{minor}, or restore a backup from before the upgrade"
             ),
             own if own > next => format!(
                 "Kubernetes allows one minor release at a time, so run 1.{next} on all controllers first"

@@ -29,7 +29,7 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Returns the size of the old store, once all controllers have passed their checks.
 pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore) -> Result<u64> {
     let Site { paths, spec, .. } = site;
-    ensure!(!UpgradeRecord::is_on_trial(paths), "it is trying an upgrade: wait for the end of the trial");
+    ensure!(!UpgradeRecord::is_on_trial(paths), "an upgrade is on trial: wait for the end of the trial");
     for flag in ["etcd-servers", "etcd-servers-overrides"] {
         ensure!(
             !spec.api.extra_args.contains_key(flag)

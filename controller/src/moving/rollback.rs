@@ -96,7 +96,7 @@ pub async fn run(request: Request<'_>) -> Result<Outcome> {
     let own_name = completed.map_or("", |switch| &switch.name);
     ensure!(
         request.is_forced || old.record.controllers.len() == 1 || old.record.leader == own_name,
-        "only one controller may return to its old data, or the cluster would split in two. Run this command on {}, which led the \
+        "only one controller may roll back, or the cluster would split in two. Run this command on {}, which led the \
          move, and then `k0s restore --rejoin` here. Only if no other controller has rolled back or will do so, add --force",
         old.record.leader
     );
@@ -229,8 +229,8 @@ pub(super) fn offer(error: anyhow::Error, paths: &Paths) -> anyhow::Error {
         return error;
     }
     anyhow!(
-        "{}. The old data from before the last move still exists: if the new store is lost for good, `k0s datastore rollback` returns \
-         to it, without the later writes",
+        "{}. The old data from before the last move still exists: if the new store is permanently lost, `k0s datastore rollback` \
+         rolls back to the old data, without the later writes",
         with_causes(&*error)
     )
 }

@@ -54,7 +54,7 @@ impl Program {
             )),
             Some(release) if !(MINOR_MIN..=own.minor).contains(&release.minor) => Some(format!(
                 "{file} is Kubernetes {release}, and this k0s knows 1.{MINOR_MIN} to 1.{}: \
-                 the program may refuse the arguments that k0s gives it, and add-ons may not work",
+                 that binary may refuse the arguments that k0s gives it, and add-ons may not work",
                 own.minor
             )),
             Some(_) => None,

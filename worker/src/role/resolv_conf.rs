@@ -20,7 +20,7 @@ pub const OF_HOST: [&str; 4] = [
 ];
 /// The address is reserved for documentation (RFC 5737), so no third party gets the queries.
 const PLACEHOLDER: &str =
-    "# Written by k0s: this machine has no name server that pods can reach.\nnameserver 192.0.2.53\n";
+    "# Written by k0s: this machine has no DNS server that pods can reach.\nnameserver 192.0.2.53\n";
 const MODE: u32 = 0o644;
 
 /// The properties of the pod network that decide which DNS servers pods can reach.

@@ -34,23 +34,23 @@ impl Rollback {
         }
         match rollback::run(Request { paths, is_dry_run: self.dry_run, is_forced: self.force }).await? {
             Outcome::Possible(rollback) => print(&format!(
-                "The cluster can return to its old data, in {}. All writes after {} would be lost.\n\
-                 If you have a backup from after the move, a restore of it loses less.\n",
+                "The cluster can roll back to its data from before the move, in {}. All writes after {} would be lost.\n\
+                 If you have a backup from after the move, restoring that backup loses fewer writes.\n",
                 rollback.storage.kind,
                 last_write(&rollback)
             )),
             Outcome::Repeated(rollback) => print(&format!(
-                "The cluster has returned to its old data already, as of {}. Nothing more is lost.\n",
+                "The cluster has already rolled back to {}. No further writes are lost.\n",
                 last_write(&rollback)
             )),
             Outcome::Done(rollback) => print(&format!(
-                "The cluster has returned to its old data. All writes after {} are lost.\n\
-                 It continues at revision {}, so all clients read everything again.\n\
+                "The cluster has rolled back to its data from before the move. All writes after {} are lost.\n\
+                 The datastore continues at revision {}, so all clients read everything again.\n\
                  1. In k0s.yaml on each controller, set `{}`, and leave out --storage.\n\
                  2. Start k0s on this controller.\n\
                  3. On each other controller and witness, run `k0s restore --rejoin`, and start it with a new join token.\n\
-                 4. If the cluster has scheduled backups, run `k0s backup adopt`. They may have writes that are now lost.\n\
-                 The store that the cluster has left is kept until `k0s datastore prune`.\n",
+                 4. If the cluster has scheduled backups, run `k0s backup adopt`. Those backups may contain the lost writes.\n\
+                 The store that the cluster used after the move is kept until you run `k0s datastore prune`.\n",
                 last_write(&rollback),
                 rollback.first_revision,
                 rollback.storage.settings()
