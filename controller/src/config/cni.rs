@@ -65,7 +65,7 @@ section! {
         vxlan_vni "vxlanVNI" (always): i32 = 4096,
         /// MTU of pods and tunnels; 0 lets Calico choose it.
         mtu "mtu" (always): i32 = 1450,
-        /// Encrypt IPv4 traffic between nodes.
+        /// Encrypt the IPv4 and IPv6 traffic between nodes.
         wireguard "wireguard" (always): bool = false,
         /// Not used, as in upstream k0s.
         flex_volume_driver_path "flexVolumeDriverPath" (always): String =

@@ -57,9 +57,9 @@ section! {
         values "values": String = String::new(),
         namespace "namespace": String = String::new(),
         timeout "timeout": DurationOrNanos = DurationOrNanos::default(),
-        /// `None` means no.
+        /// If true, an upgrade replaces the chart's objects instead of patching them.
         force_upgrade "forceUpgrade": Option<bool> = None,
-        /// A chart is deployed after all with a lower order.
+        /// The chart waits for charts with a lower order. With 0, it neither waits nor delays other charts.
         order "order": i32 = 0,
     }
 }

@@ -80,7 +80,7 @@ pub fn judge(node: &str, line: &str, outcomes: &Outcomes) {
         ),
         Finding::ShortNameUnknown => fail(
             format!("a pod cannot resolve {SHORT}, because its search list lacks the cluster's domain"),
-            "make `clusterDomain` in the node's worker profile and --kubelet-extra-args agree with spec.network.clusterDomain",
+            "remove --cluster-domain from the node's --kubelet-extra-args, or set it to spec.network.clusterDomain",
         ),
         Finding::SilentDomain(domain) => warn(format!(
             "no DNS server answers for the search domain {domain}, so pods resolve external and fully qualified names slowly or not at all"
