@@ -61,7 +61,7 @@ fn a_channel_retries_keeps_its_window_and_cleans_up_after_a_failure() {
     assert!(images.join("own.tar").exists());
 
     follow_channel(&cluster, OPEN, &[]);
-    until_the_plan_says(&cluster, "went back to");
+    until_the_plan_says(&cluster, "rolled back to");
     until("the pod of the pull to be removed", || (!has_pod("k0s-pull-1")).then_some(()));
     let marks = cluster.kubectl_json(&["get", "plan/autopilot"])["metadata"]["annotations"].take();
     assert_eq!(marks["autopilot.k0sproject.io/restarted"], marks["autopilot.k0sproject.io/attempt"]);

@@ -10,7 +10,7 @@ use testkit::wait::until;
 
 use crate::pods::apply;
 
-const REGISTERS_AGAIN: &str = "the cluster has gone back to a time before this node joined";
+const REGISTERS_AGAIN: &str = "the cluster has reverted to a state from before this node joined";
 /// Objects that describe an unfinished rollback, and a controller that the restored cluster does not have.
 const RECORDS: &str = r#"
 apiVersion: v1

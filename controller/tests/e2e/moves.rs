@@ -211,7 +211,7 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
     fs::write(cluster.config(), fs::read_to_string(cluster.config()).unwrap() + "  hardening: cis\n")
         .unwrap();
     restart(&mut cluster);
-    assert!(cluster.log().contains("encrypts no Secrets: this cluster has its keys in /tenant"));
+    assert!(cluster.log().contains("does not encrypt Secrets, because this cluster uses the datastore prefix /tenant"));
     assert!(!cluster.wait_until_ready().contains("has moved"));
     assert_eq!(stored(&cluster), before);
 }

@@ -89,7 +89,7 @@ fn k0s_follows_the_release_of_its_programs_and_refuses_one_that_does_not_fit_the
     let restored = Cluster::new();
     let restore =
         || restored.command(&["restore", backup.to_str().unwrap(), "--config-out=/dev/null", &bin_dir]);
-    for (version, way_out) in [("1.34.9", "cannot go back"), ("1.37.0", "run 1.36 on all controllers first")]
+    for (version, way_out) in [("1.34.9", "cannot be downgraded"), ("1.37.0", "run 1.36 on all controllers first")]
     {
         release(version);
         for error in [error_of(cluster.controller(&[])), error_of(restore())] {

@@ -122,7 +122,7 @@ fn a_signal_is_not_followed_twice(cluster: &Cluster) {
     let machine = cluster.kubectl(&["get", "controlnodes", "-o", "name"]).trim().to_owned();
     let (mut again, api_server) = (signal_of(cluster, &machine), cluster.component("kube-apiserver"));
     (again["created"], again["status"]) = (json!("later"), json!({"status": "ApplyingUpdate"}));
-    assert!(failure_of(cluster, &machine, &again).contains("went back to"));
+    assert!(failure_of(cluster, &machine, &again).contains("rolled back to"));
     assert_eq!(cluster.component("kube-apiserver"), api_server);
 }
 
@@ -199,9 +199,9 @@ fn a_trial_rolls_back_despite_a_power_cut_and_a_full_disk() {
     cluster.wait_until_up();
     assert!(!cluster.log().contains("to become healthy"));
     cluster.kubectl(&["get", "configmap", "kept"]);
-    assert!(cluster.k0s(&["status"]).contains("it is not healthy after 3 s: it does not answer"));
+    assert!(cluster.k0s(&["status"]).contains("is not healthy after 3 s: k0s does not answer"));
     assert_eq!(size(&installed), old);
-    assert!(error_of(cluster.command(&["upgrade", "--rollback"])).contains("has already gone back"));
+    assert!(error_of(cluster.command(&["upgrade", "--rollback"])).contains("has already rolled back"));
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     let api_server = cluster.component("kube-apiserver").unwrap().0;
     assert!(error_of(upgrade(&cluster, &exits, &["--sha256=00"])).contains("has the SHA-256"));
     assert!(error_of(upgrade(&cluster, &cluster.config(), &[])).contains("does not run on this machine"));
-    assert!(error_of(cluster.command(&["upgrade", "--rollback"])).contains("to go back to"));
+    assert!(error_of(cluster.command(&["upgrade", "--rollback"])).contains("to roll back to"));
     run(&mut upgrade(&cluster, &exits, &["--dry-run"]));
     let all = json!({"controllers": {"discovery": {"selector": {}}}});
     let plan = |file: &Path, sha256: &str| json!({"version": "v1.37.9+k0s.999", "platforms": platforms(&format!("file://{}", file.display()), sha256), "targets": all});
@@ -250,7 +250,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
 
     let (state, reason) = outcome_of(&cluster, "exits", plan(&exits, &sha256(&exits)));
     assert!(
-        state == "ApplyFailed" && reason.contains("went back to") && reason.contains("it has exited"),
+        state == "ApplyFailed" && reason.contains("rolled back to") && reason.contains("the new release has exited"),
         "{state}: {reason}"
     );
     assert!(cluster.wait_until_ready().contains("was rolled back"));
@@ -323,7 +323,7 @@ fn a_new_file_without_pod_network_is_taken_back_on_all_machines() {
     let bad = releases::bad(&dir.join("bad"), &releases::next(dir), releases::NO_NETWORK);
     let reason = description(&run_plan(controller, "bad", json!([releases::update(&bad)])));
     assert!(
-        reason.starts_with("worker-1: went back") && reason.ends_with("all machines have their old release"),
+        reason.starts_with("worker-1: rolled back") && reason.ends_with("all machines have their old release"),
         "{reason}"
     );
     site.ends_on(controller::release::K0S);

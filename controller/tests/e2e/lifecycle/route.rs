@@ -119,7 +119,7 @@ impl Shape {
             (Leave, Storage::Raft) if self.controllers + self.witnesses == 1 => {
                 Some(&["The only active controller"])
             }
-            (RollBack, _) if !self.is_upgraded => Some(&["has already gone back", "to go back to"]),
+            (RollBack, _) if !self.is_upgraded => Some(&["has already rolled back", "to roll back to"]),
             (Move | CancelMove, _) if self.witnesses > 0 => Some(&["only raft has witnesses"]),
             (ExportAndResume, Storage::Sqlite | Storage::Postgres) => Some(&["move --to raft"]),
             _ => None,

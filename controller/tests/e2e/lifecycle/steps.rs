@@ -173,7 +173,7 @@ fn roll_back(site: &mut Site) -> Outcome {
             continue;
         }
         match site.try_k0s(number, &["upgrade", "--rollback"]) {
-            Err(refusal) if refusal.contains("may not follow the move of the datastore") => {
+            Err(refusal) if refusal.contains("might not know that the datastore was moved") => {
                 site.stop(number);
                 site.start(number);
                 site.k0s(number, &["upgrade", "--rollback"]);

@@ -172,14 +172,14 @@
   on_controller: true
   cause: pkill -STOP -x kube-scheduler
   repair: pkill -CONT -x kube-scheduler
-  check: kube-scheduler does not place
+  check: kube-scheduler has not scheduled
   status: 'Problem: kube-scheduler'
 
 - name: controller-manager-hangs
   on_controller: true
   cause: pkill -STOP -x kube-controller
   repair: pkill -CONT -x kube-controller
-  check: kube-controller-manager gives a new service no endpoints
+  check: kube-controller-manager has not created endpoints for a new service
   status: 'Problem: kube-controller-manager'
 
 - name: read-only-logs # kubernetes/kubernetes#99126
