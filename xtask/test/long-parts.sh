@@ -13,6 +13,7 @@
 #   rollback     restores in place that +k0s.101 then opens, on SQLite, raft and PostgreSQL
 #   walk         clusters that go through operations, which together contain every ordered pair of them
 #   faults       moves, rotations, upgrades and restores in which each step fails in turn
+#   manual       the commands of the manual's task pages
 #   addons       MetalLB, cert-manager and a storage class; with K0S_TEST_PULLS=1 also Calico, whose images this machine must pull
 #   suites       the test suites of etcd and of Kubernetes' storage
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
@@ -28,6 +29,7 @@ cd "$(dirname "$0")/../.."
 readonly RELEASED=(e0b5c2f0 58b1806 df62ae4)
 # Two targets run at a time, so these take 40 minutes.
 readonly FUZZ_TARGETS_PER_PART=8
+readonly PAGES_PER_PART=8
 readonly OF_CLUSTERS='binary_id(controller::e2e)'
 readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
 readonly OF_BREAKAGES='test(/^long::breakages::/)'
@@ -39,6 +41,7 @@ readonly WALKS=10
 readonly OF_FAULTS='test(/^long::faults::/)'
 readonly OF_ADDONS='test(/^long::addons::/)'
 mapfile -t fuzz_targets < <(basename -s .rs fuzz/targets/*.rs)
+pages=(docs/operating/*.md)
 
 list_parts() {
     printf '%s\n' build-{tests,release,files,suites} full-{crates,conformance,clusters,long,breakages}
@@ -48,6 +51,7 @@ list_parts() {
     seq -f walk-%g $WALKS
     # The modules of controller/tests/e2e/long/faults.rs.
     printf 'faults-%s\n' move-{alone,leader,follower} rotation upgrade-{by-hand,plan} restore-{empty,raft,postgres}
+    seq -f manual-%g $(((${#pages[@]} - 1) / PAGES_PER_PART + 1))
     printf '%s\n' plan-{released,58b1806,minor} rollback addons-charts ${K0S_TEST_PULLS:+addons-calico} suites scale conformance programs-official
     basename -s .mod upstream/kubernetes/1.*.mod | sed 's/^/programs-/'
     printf '%s\n' container vm-{systemd,openrc,worker,single,container}
@@ -94,6 +98,7 @@ run_part() {
             ;;
         walk-*) K0S_TEST_WALK=$variant tests "$OF_WALKS" ;;
         faults-*) tests "$OF_FAULTS & test(::${variant//-/_}::)" ;;
+        manual-*) K0S_TEST_PAGES=${pages[*]:(variant - 1) * PAGES_PER_PART:PAGES_PER_PART} tests 'binary_id(conformance::manual)' ;;
         addons-charts)
             path=$(cargo xtask addons)
             K0S_TEST_ADDONS=$path tests "$OF_ADDONS & not test(calico)"

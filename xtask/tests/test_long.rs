@@ -1,5 +1,5 @@
-//! Tests the scripts of `make test-long` in a temporary repository, with fakes for the test parts or for the commands that they
-//! run.
+//! Tests the scripts of `make test-long` in a temporary repository. Fakes replace either the parts of the test run, or the commands
+//! that those parts call.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 
 use tempfile::TempDir;
 
-/// A fake `long-parts.sh`. Each part records its name, and runs the command in the variable `IN_<group>`.
+/// A fake `long-parts.sh`. Each part of the test run records its name, and runs the command in the variable `IN_<group>`.
 const PARTS: &str = r#"#!/usr/bin/env bash
 [ $# -gt 0 ] || exec printf '%s\n' full-a full-b scale vm-a
 echo "$1" >>"$HOME/ran"
@@ -32,8 +32,8 @@ impl Checkout {
         checkout
     }
 
-    /// A checkout with the real parts. The programs that they call are fakes that record their arguments, and `cargo` fails if
-    /// `BROKEN` is set.
+    /// A checkout with the real parts of the test run. The programs that the parts call are fakes that record their arguments, and
+    /// `cargo` fails if `BROKEN` is set.
     fn with_real_parts() -> Checkout {
         let checkout = Checkout::new();
         checkout.write("xtask/test/long-parts.sh", include_str!("../test/long-parts.sh"));
@@ -170,7 +170,7 @@ fn the_groups_cover_every_part_fuzz_target_and_release() {
     assert_eq!(released_programs("plan"), ["e0b5c2f0/k0s", "58b1806/k0s"]);
     assert_eq!(released_programs("rollback"), ["e0b5c2f0/k0s"]);
     checkout.run(
-        "test-long.sh build full addons programs soak walk faults suites scale conformance container vm",
+        "test-long.sh build full addons programs soak walk faults manual suites scale conformance container vm",
         0,
     );
     assert_eq!(checkout.run("test-long.sh", 0), NONE);
