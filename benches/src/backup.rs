@@ -34,7 +34,7 @@ pub struct Backup {
     pub upstream: PathBuf,
 }
 
-/// The copy of the changes that a controller keeps besides its datastore.
+/// The kind of copy of the datastore's changes that a controller keeps in addition to the datastore itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Keeping {
     Nothing,
@@ -49,13 +49,13 @@ struct Controller {
 }
 
 impl Backup {
-    /// Compares creates with and without continuous backup, and prints a line for each round. The backup target is a directory
-    /// beside the data directory.
+    /// Compares the speed of create requests with and without continuous backup, and prints a line for each round. The backup target
+    /// is a directory beside the data directory.
     pub async fn writes(&self, work_dir: &Path, rounds: u32) -> Result<()> {
         self.compare(work_dir, rounds, Keeping::Backups).await
     }
 
-    /// Like [`Backup::writes`], but compares creates with and without the local history.
+    /// Like [`Backup::writes`], but compares create requests with and without the local history.
     pub async fn writes_with_history(&self, work_dir: &Path, rounds: u32) -> Result<()> {
         self.compare(work_dir, rounds, Keeping::History).await
     }
@@ -79,7 +79,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Prints a line for each round.
+    /// Measures restores and drills (test restores), and prints a line for each round.
     pub async fn restores(&self, work_dir: &Path, rounds: u32) -> Result<()> {
         let dir = tempfile::tempdir_in(work_dir)?;
         let dir = dir.path();
@@ -142,7 +142,7 @@ impl Backup {
         Ok(Controller { running, connections: socket.connect_many(8).await? })
     }
 
-    /// Returns the archive from which the revision can be restored.
+    /// Waits until the backup target has this revision, and returns the archive from which the revision can be restored.
     async fn wait_for_revision(&self, dir: &Path, revision: i64) -> Result<Value> {
         let found = until(|| {
             let listed = self.command(dir, &["backup", "list", "-o", "json"]).output().ok()?;
@@ -177,7 +177,7 @@ impl Controller {
     async fn create(&self, plan: Plan) -> Result<load::Outcome> {
         let create = |client: u64| Create {
             kv: self.connections[client as usize % self.connections.len()].kv(),
-            // The history keeps only keys that look like objects. kube-apiserver does not read this resource.
+            // The local history records only keys that look like Kubernetes objects. kube-apiserver does not read this resource.
             prefix: "/registry/creations/default/".into(),
             value_bytes: CREATE_BYTES,
             next: client,

@@ -30,13 +30,13 @@ pub struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Repeat one kind of request and print throughput, latency and what the server spent
+    /// Repeat one kind of request, and print the throughput, the latency and the server's resource usage
     Load(Load),
-    /// Many watchers, a steady writer: time from write to delivery
+    /// Measure the time from a write to its delivery, with many watchers and a steady writer
     Watch(Watch),
     /// Put keys as fast as possible
     Fill(Fill),
-    /// Start ours and its peers in turn, measure them and print them beside the goals
+    /// Start our servers, etcd and the Go kine in turn, measure them, and print the results beside the goals
     Suite(suite::Options),
     /// Start a control plane with simulated nodes, and replace all its pods several times
     Scale(scale::Options),
@@ -44,7 +44,7 @@ enum Command {
     Replay(one_server::Replay),
     /// Start a server, and measure writes, snapshots and restarts at several sizes
     Growth(one_server::Growth),
-    /// Start a controller, and measure its continuous backup and its moves
+    /// Start a controller, and measure its continuous backup and its moves to other storages
     Backup(backup::Options),
 }
 
@@ -62,7 +62,7 @@ struct Target {
     /// Seconds to measure
     #[arg(long, default_value = "10", value_parser = seconds)]
     duration: Duration,
-    /// Bytes of a value
+    /// Size of each value in bytes
     #[arg(long, default_value_t = 1024)]
     value_bytes: usize,
     /// Prefix of all keys
@@ -72,24 +72,24 @@ struct Target {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Workload {
-    /// Transactions of kube-apiserver's create: put if absent
+    /// The transactions with which kube-apiserver creates an object: put the key if it does not exist
     Create,
-    /// Transactions of kube-apiserver's update on 4 hot keys per client
+    /// The transactions with which kube-apiserver updates an object, on 4 hot keys per client
     Update,
-    /// Updates of the keys that `fill` has put, in a random order, with a compaction after every so many
+    /// Updates of the keys that `fill` has put, in a random order, with a compaction as often as --compact-every says
     Churn,
     Put,
     /// Linearizable gets of the keys that `fill` has put
     Get,
-    /// First page of the prefix
+    /// The first page of a list of the keys under the prefix
     List,
-    /// All of the prefix in one reply, thrown away as it comes
+    /// All keys under the prefix in one reply, which is discarded as it arrives
     ListAll,
-    /// All of the prefix, in pages
+    /// All keys under the prefix, in pages
     ListPages,
-    /// All of the prefix, through RangeStream
+    /// All keys under the prefix, through RangeStream
     ListStream,
-    /// count_only of the prefix
+    /// A count of the keys under the prefix (count_only)
     Count,
     /// Lease renewals over a stream per client
     KeepAlive,
@@ -102,7 +102,8 @@ struct Load {
     target: Target,
     #[arg(long, default_value_t = 64)]
     clients: u64,
-    /// Requests a second, whether or not the server keeps up; without it each client sends its next when answered
+    /// Requests a second, whether or not the server keeps up. Without this flag, each client sends its next request
+    /// when the previous one is answered
     #[arg(long)]
     rate: Option<f64>,
     /// Seconds before measuring starts
@@ -117,7 +118,7 @@ struct Load {
     /// Keys in a page (list, list-pages)
     #[arg(long, default_value_t = 500)]
     limit: i64,
-    /// Number of the first key (create, put); give another one to load the same server again
+    /// Number of the first key (create, put). Give a different number to run the load on the same server again
     #[arg(long, default_value_t = 0)]
     first: u64,
 }

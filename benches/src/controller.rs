@@ -47,7 +47,8 @@ impl Controller {
         )
     }
 
-    /// Runs one round in `dir`: first our k0s, then the comparison. The cluster idles for `settle` before its memory is read.
+    /// Runs one round in `dir`: first our k0s, then etcd with kube-apiserver for comparison. The cluster idles for
+    /// `settle` before its memory is read.
     pub async fn run(&self, dir: &Path, settle: Duration) -> Result<Vec<(Kind, Figures)>> {
         let cluster = Cluster::new(self, dir)?;
         let first = cluster.start(&dir.join("first")).await?;
@@ -201,7 +202,7 @@ fn descendant_arguments(ancestor: u32, name: &str) -> Result<Vec<String>> {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
             continue;
         };
-        // A process that exits during the search is not the one that is wanted.
+        // A process that exits during the search cannot be the wanted process, so skip it.
         let Ok(command_line) = fs::read_to_string(format!("/proc/{pid}/cmdline")) else { continue };
         let mut words = command_line.split_terminator('\0').map(str::to_owned);
         let called = words.next().unwrap_or_default();

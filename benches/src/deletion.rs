@@ -16,7 +16,7 @@ use crate::request::{Count, Put, fill_leased, prefix_end};
 const KEYS: u64 = 300_000;
 const VALUE_BYTES: usize = 256;
 const PREFIX: &str = "/registry/events/";
-/// Time after the answer in which the server may still work on the removal.
+/// Time after the reply during which the server may still be removing the keys.
 const AFTERMATH: Duration = Duration::from_secs(1);
 const LEASE_SECONDS: i64 = 3_600;
 
@@ -35,7 +35,7 @@ pub async fn run(connections: &[Connection]) -> Result<Figures> {
     });
     let by_range = by_range.await?;
 
-    // A lease that expires takes the same path as one that is revoked.
+    // A server handles an expired lease in the same way as a revoked lease, so revoking it is enough.
     let id =
         remover.lease().lease_grant(LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 }).await?.into_inner().id;
     fill_leased(connections, PREFIX, KEYS..2 * KEYS, VALUE_BYTES, id).await?;

@@ -38,7 +38,7 @@ impl Effort {
         Plan { pace: Pace::Closed, warm_up: self.warm_up, duration: self.duration }
     }
 
-    /// Plan for experiments whose results vary little, and which would otherwise take most of the time.
+    /// A short plan, for experiments whose results vary little and which would otherwise take most of a run's time.
     pub fn brief(&self) -> Plan {
         Plan { pace: Pace::Closed, warm_up: self.warm_up / 4, duration: self.duration / 4 }
     }

@@ -1,7 +1,7 @@
 //! Watch fan-out: many watchers of the same keys, a steady writer, and the time from write to delivery.
 //!
-//! Each value begins with the time at which its write was due, so the load generator's clock alone measures the whole delay.
-//! An event counts as one delivery for each watcher, even if one stream carries many watchers.
+//! Each value begins with the time at which its write was sent, so the load generator's clock alone measures the whole delay. An
+//! event counts as one delivery for each watcher, even if one stream carries many watchers.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -83,7 +83,7 @@ impl Watchers {
         self.delivered.lock().expect("receivers do not panic").len()
     }
 
-    /// The first error of a stream, if one has ended.
+    /// Returns the error of the first stream that has ended, if any stream has ended.
     fn failure(&mut self) -> Option<Status> {
         let ended = self.tasks.try_join_next()?.expect("receivers do not panic");
         Some(ended.err().unwrap_or_else(|| Status::unavailable("a watch stream has ended")))

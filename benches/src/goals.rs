@@ -6,7 +6,8 @@ use crate::server::Kind;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Metric {
-    /// The `Shared` metrics are measured with the load generator on the server's cores. Otherwise each has its own core.
+    /// The `Shared` metrics are measured with the load generator on the server's cores. For the other metrics, the server and the
+    /// load generator have one core each.
     SharedCreateThroughput,
     SharedCreateP99,
     CreateThroughput,
@@ -41,7 +42,7 @@ pub enum Metric {
     WatcherBytes,
     FanoutCpu,
     FanoutP99,
-    /// p99 of a progress request, while other clients write.
+    /// p99 latency of a watch progress request, while other clients write.
     ProgressP99,
     SnapshotSave,
     /// Time to send a snapshot to a client that discards it, so that the client's disk doesn't count.
@@ -58,7 +59,7 @@ pub enum Metric {
     HeldWrite,
     KeepAliveThroughput,
     KeepAliveCpu,
-    /// The `Postgres` and `Mariadb` metrics have the store in a database server, and all processes on the same cores.
+    /// For the `Postgres` and `Mariadb` metrics, the store is in a database server, and all processes share the same cores.
     PostgresCreateThroughput,
     PostgresCreateP99,
     /// CPU time of the database server while no client sends requests.
@@ -76,7 +77,7 @@ pub enum Metric {
     ColdStart,
     ControllerRss,
     BinarySize,
-    /// Time until `/readyz` succeeds, with certificates and keys already in place, as they are for the peer.
+    /// Time until `/readyz` succeeds when certificates and keys are already in place, as they are for the server that we compare with.
     ReadyzAfter,
     /// Time until `/readyz` succeeds on the first start, in an empty directory.
     FirstReadyzAfter,
@@ -151,7 +152,7 @@ pub struct Row {
     /// Number in the project's goals; `None` for a figure that is only reported.
     pub number: Option<u32>,
     pub what: &'static str,
-    /// The store of ours that is judged.
+    /// Which of our stores is judged.
     pub of: Kind,
     pub metric: Metric,
     pub against: Against,
@@ -178,8 +179,8 @@ impl Row {
 use Against::{Absolute, Figure, Peer};
 use Kind::{Etcd, Kine};
 
-/// Row 28's moonshot is an idle CPU of 0.01 %, written as the ratio to etcd's 0.35 %. Row 36's peer is upstream k0s with
-/// its API server and etcd.
+/// The most ambitious target (moonshot) of row 28 is an idle CPU of 0.01 %, written as the ratio to etcd's 0.35 %. Row 36
+/// compares with upstream k0s, including its API server and etcd.
 const ROWS: &[Row] = &[
     row(
         7,

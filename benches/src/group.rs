@@ -91,7 +91,7 @@ async fn lose_leader(mut members: Vec<Server>) -> Result<(Duration, Duration)> {
     let killed = Instant::now();
     leader.kill()?;
     let held = async {
-        // etcd answers that the request timed out.
+        // An error counts as an answer too: etcd answers that the request timed out.
         put(&other, "/registry/held").await.ok();
         killed.elapsed()
     };

@@ -32,7 +32,7 @@ impl Caller for RandomPut {
     }
 }
 
-/// Prints a line for each of the sizes, which ascend.
+/// Prints a line for each of the `sizes`, which are in ascending order.
 pub async fn run(program: &Program, dir: &Path, sizes: &[u64]) -> Result<()> {
     let mut server = program.start(dir).await?;
     let mut present = 0;

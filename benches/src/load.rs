@@ -22,7 +22,7 @@ use crate::process::{Process, ProcessError, Usage};
 /// Longer latencies are recorded as this value.
 const LATENCY_MAX: Duration = Duration::from_secs(600);
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// A caller whose requests fail this often in a row gives up: the server is gone or refuses them all.
+/// A caller gives up after this many failed requests in a row, because the server is then gone or refuses all requests.
 const FAILURES_IN_A_ROW_MAX: u32 = 100;
 /// If a request is due sooner than this, the caller yields instead of sleeping, because tokio's timer has a resolution of 1 ms.
 const TIMER_GRAIN: Duration = Duration::from_millis(2);
@@ -189,7 +189,7 @@ pub async fn run<C: Caller>(
     Ok(Outcome { operations, failures, first_failure, elapsed, latency, usage, client_cpu })
 }
 
-/// Numbers that one caller contributes to the outcome.
+/// One caller's share of the results.
 struct Part {
     latency: Histogram<u64>,
     failures: u64,

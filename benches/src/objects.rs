@@ -20,7 +20,7 @@ pub struct Api<'a> {
 }
 
 impl Api<'_> {
-    /// Creates, lists, changes and deletes all objects. `dir` is for the lists of requests.
+    /// Creates, lists, changes and deletes all objects. The lists of requests for curl are written to `dir`.
     pub fn work(&self, dir: &Path) -> Result<()> {
         // Pods need the default service account, and the controller that would create it is not running.
         let account = r#"{"metadata":{"name":"default"}}"#;

@@ -47,14 +47,14 @@ impl Process {
     }
 
     fn device_written_bytes(self) -> Result<u64, ProcessError> {
-        /// Field of `stat`, counted from zero. See Documentation/block/stat.rst of Linux.
+        /// Position of the count of written sectors in a block device's `stat` file, from zero. See Linux's Documentation/block/stat.rst.
         const SECTORS_WRITTEN: usize = 6;
         const SECTOR_BYTES: u64 = 512;
         let path = format!("/proc/{}/cwd", self.pid);
         let device = fs::metadata(&path).map_err(|source| ProcessError::Read { path, source })?.dev();
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         if major == 0 {
-            // Several file systems, such as btrfs and tmpfs, don't say which device is below them.
+            // Several file systems, such as btrfs and tmpfs, don't say which block device stores them.
             return self.charged_written_bytes();
         }
         let path = format!("/sys/dev/block/{major}:{minor}/stat");
@@ -67,12 +67,13 @@ impl Process {
             .ok_or(ProcessError::Missing { path, field: "sectors written" })
     }
 
-    /// Bytes that the kernel has charged to this process alone, for a device that others write to as well. It is an upper bound.
+    /// Written bytes that the kernel has charged to this process alone. Use this if other processes write to the same device. The
+    /// result is an upper bound.
     pub fn charged_written_bytes(self) -> Result<u64, ProcessError> {
         self.field("io", "write_bytes:")
     }
 
-    /// User and system time of all threads, the finished ones too.
+    /// User and system time of all threads, including the threads that have finished.
     pub fn cpu(self) -> Result<Duration, ProcessError> {
         let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
         let mut clock = 0;

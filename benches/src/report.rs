@@ -24,7 +24,7 @@ const CLIENT_SATURATED_PERCENT: f64 = 95.0;
 
 #[derive(Debug)]
 pub struct Report {
-    /// Value by round.
+    /// The measured value of each round, by server and metric.
     rounds: BTreeMap<(Kind, Metric), BTreeMap<u32, f64>>,
     client_saturated: bool,
 }
@@ -85,7 +85,7 @@ impl Report {
         (!ratios.is_empty()).then(|| median(ratios))
     }
 
-    /// `None` if ours or the peer was not measured.
+    /// Compares a row's result with its targets. Returns `None` if our server or its peer was not measured.
     fn judge(&self, row: &Row) -> Option<Judgement> {
         let ours = self.median(row.of, row.metric)?;
         let (peer, ratio) = match row.against {

@@ -236,7 +236,7 @@ pub struct Get {
     pub next: u64,
 }
 
-/// A prime, so that stepping by it visits every key as long as there are fewer keys than this.
+/// The distance between two successive gets. It is a prime, so every key is visited as long as there are fewer keys than this number.
 const GET_STEP: u64 = 7_919;
 
 impl Caller for Get {
@@ -500,7 +500,7 @@ pub async fn fill(
     fill_leased(connections, prefix, keys, value_bytes, 0).await
 }
 
-/// [`fill`] with keys that belong to a lease.
+/// Like [`fill`], but attaches the keys to a lease.
 pub async fn fill_leased(
     connections: &[Connection],
     prefix: &str,

@@ -134,7 +134,7 @@ impl Scale {
         Ok(())
     }
 
-    /// Returns the time of each round: the creation of the pods, then their replacements.
+    /// Runs the workload, and returns the duration of each round. The first round creates the pods, and later rounds replace them.
     async fn work(&self, api: &Api, pager: &Pager<'_>, compactions: &Compactions) -> Result<Vec<Duration>> {
         let mut workload = Workload::new(api, self.pods.get());
         workload.create_nodes(self.nodes.get()).await?;

@@ -60,7 +60,7 @@ const PAGE_OF_A_MILLION: i64 = 10_000;
 const LISTED_KEYS: u64 = 45_000;
 const WATCHERS: usize = 10_000;
 const WATCH_STREAMS: usize = 100;
-/// Well below the limit of every server, because this measures the latency of a put, not the throughput.
+/// This rate is well below the limit of every server, because the experiment measures the latency of a put, not the throughput.
 const PUTS_PER_SECOND: f64 = 1_000.0;
 const IDLE_KEYS: u64 = 2_000;
 const IDLE_WATCHERS: usize = 10;
@@ -88,8 +88,8 @@ impl Scenario {
         Self::Group,
     ];
 
-    /// True if the server and the load generator share their cores. The rows that compare with the Go kine need this, because its
-    /// writers cannot contend for SQLite's lock on one core. So do the scenarios in which a database server also needs a core.
+    /// True if the server and the load generator share their cores. Comparisons with the Go kine need this, because on one core its
+    /// writers cannot contend for SQLite's lock. Scenarios in which a database server also needs a core need it too.
     pub fn shares_cores(self) -> bool {
         matches!(self, Self::SharedWrite | Self::Postgres | Self::Mariadb | Self::Group)
     }
@@ -268,7 +268,7 @@ impl Bench<'_> {
     async fn churn(self) -> Result<Figures> {
         let (prefix, keys) = ("/registry/churn/", self.effort.churned_keys);
         fill(&self.connections, prefix, 0..keys, CREATE_BYTES).await?;
-        // Compact after three and a half updates of each key, about as many as a sizeable cluster makes in five minutes.
+        // Compact after 3.5 updates of each key on average. A sizeable cluster makes about that many in five minutes.
         let compactions = Compactions::every(keys * 7 / 2);
         let mut callers = Vec::new();
         for client in 0..CLIENTS {
@@ -522,7 +522,7 @@ async fn on_database(engine: Engine, program: &Program, dir: &Path, effort: &Eff
     let (cpu, statements) = (process::cpu_below(database.pid())?, database.statements()?);
     sleep(effort.idle).await;
     let cpu = process::cpu_below(database.pid())?.saturating_sub(cpu);
-    // The query for the count is itself a statement.
+    // Subtract one, because the query that counts the statements is itself a statement.
     let statements = database.statements()? - statements - 1;
     let created = bench.create().await?;
     bench.server.stop().await?;

@@ -33,7 +33,7 @@ pub enum Kind {
     /// The same program as the only member of a raft group, which is what `k0s controller` starts.
     Raft,
     Etcd,
-    /// Go kine. On SQLite its default is `synchronous=NORMAL`: unlike the others it may lose its last writes at a power cut.
+    /// The Go kine. On SQLite its default is `synchronous=NORMAL`, so unlike the other servers it may lose its last writes at a power cut.
     Kine,
 }
 
@@ -47,7 +47,7 @@ impl Kind {
         }
     }
 
-    /// The Go kine adds its default SQLite parameters only if it is given no path. Without them it does not even use a WAL.
+    /// The Go kine adds its default SQLite parameters only if it is given no path. Without these parameters it does not even use a WAL.
     fn sqlite_parameters(self) -> &'static str {
         match self {
             Self::Kine => {

@@ -1,4 +1,5 @@
-//! Measures moves of a controller's datastore under load, and compares them with a snapshot and a restore of the same data.
+//! Measures how a controller's datastore moves to another storage under load, and compares such a move with a snapshot and a
+//! restore of the same data.
 
 use std::fs;
 use std::path::Path;
@@ -25,7 +26,7 @@ const WRITERS: u64 = 50;
 const WRITE_EVERY: Duration = Duration::from_millis(100);
 
 impl Backup {
-    /// Prints a line for each move along the route, which begins on raft.
+    /// Moves the data from raft to each storage in `route` in turn, and prints a line for each move.
     #[doc(hidden)]
     pub async fn moves(&self, work_dir: &Path, route: &[String], config_maps: u64) -> Result<()> {
         let dir = tempfile::tempdir_in(work_dir)?;
@@ -112,7 +113,8 @@ async fn write(dir: &Path, writer: u64, stop: &AtomicBool) -> Result<Duration> {
     while !stop.load(Ordering::Relaxed) {
         turns.tick().await;
         let begun = Instant::now();
-        // etcd's client retries a request that a closing connection has not sent. This client leaves the retry to its caller.
+        // etcd's own client retries a request that was not sent because the connection was closing. The client used
+        // here does not, so retry once.
         let reply = match kv.put(put.clone()).await {
             Ok(reply) => reply.into_inner(),
             Err(_) => kv.put(put.clone()).await?.into_inner(),

@@ -8,13 +8,13 @@ use clap::{Args, ValueEnum};
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Experiment {
-    /// Creates with and without continuous backup
+    /// Create requests with and without continuous backup
     Writes,
-    /// Creates with and without the local history
+    /// Create requests with and without the local history
     History,
-    /// Restores of 1 GB, with and without 100,000 later changes, and drills
+    /// Restores of 1 GB, with and without 100,000 later changes, and test restores (drills)
     Restores,
-    /// Moves of 1 GB between storages under 500 writes a second, beside a snapshot and a restore
+    /// Moves of 1 GB between storages under 500 writes a second, compared with a snapshot and a restore
     Moves,
 }
 
@@ -27,12 +27,12 @@ pub struct Options {
     /// Directory with the Kubernetes binaries
     #[arg(long)]
     upstream: PathBuf,
-    /// Existing directory for the cluster's data and the target
+    /// Existing directory for the cluster's data and the backup target
     #[arg(long)]
     work_dir: PathBuf,
     #[arg(long, default_value_t = 5)]
     rounds: u32,
-    /// Storages that the moves visit after raft; by default every pair once
+    /// Storages to which the data is moved in turn, starting from raft. The default has every pair of storages once
     #[arg(
         long,
         value_delimiter = ',',

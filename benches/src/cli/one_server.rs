@@ -31,13 +31,13 @@ pub struct Replay {
     /// Pods on each node
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=250))]
     pods_per_node: u64,
-    /// Seconds
+    /// Duration of the load in seconds
     #[arg(long, default_value = "3600", value_parser = seconds)]
     duration: Duration,
     /// Seconds between two lines of figures
     #[arg(long, default_value = "300", value_parser = seconds)]
     report_every: Duration,
-    /// Let the cluster's time pass this many times as fast
+    /// Factor by which the simulated cluster's time is sped up
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=60))]
     speed: u32,
 }
@@ -46,10 +46,10 @@ pub struct Replay {
 pub struct Growth {
     #[command(flatten)]
     server: Server,
-    /// Numbers of keys, ascending
+    /// Sizes of the store to measure, as numbers of keys in ascending order
     #[arg(long, value_delimiter = ',', default_value = "100000,1000000,10000000")]
     keys: Vec<u64>,
-    /// Measure instead how long a member of three needs for the keys that it has missed
+    /// Measure instead how long one member of a group of three takes to catch up with the keys that it has missed
     #[arg(long)]
     catch_up: bool,
 }

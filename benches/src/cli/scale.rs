@@ -24,7 +24,7 @@ pub struct Options {
     /// Our kine, or etcd: a datastore outside of k0s, in place of --storage
     #[arg(long)]
     external: Option<PathBuf>,
-    /// Members of that datastore
+    /// Number of members of the external datastore
     #[arg(long, default_value = "1", requires = "external")]
     members: NonZeroUsize,
     #[arg(long)]

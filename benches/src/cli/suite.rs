@@ -32,13 +32,13 @@ pub struct Options {
     /// Rounds [default: 5, quick: 1]
     #[arg(long)]
     rounds: Option<u32>,
-    /// Rows of the goals to measure, for example 7,8,9 [default: all, and some figures without a row]
+    /// Rows of the table of goals to measure, for example 7,8,9 [default: all, and some figures without a row]
     #[arg(long, value_delimiter = ',')]
     rows: Vec<u32>,
-    /// Servers to measure [default: all]; a row needs both sides
+    /// Servers to measure [default: all]. A row needs both of the servers that it compares
     #[arg(long, value_delimiter = ',')]
     servers: Vec<Kind>,
-    /// Members of etcd and of our raft store; with more than one, the other servers are left out
+    /// Number of members of etcd and of our raft store. With more than one member, the other servers are left out
     #[arg(long, default_value = "1")]
     members: NonZeroUsize,
     #[arg(long, default_value_t = 0)]
@@ -51,7 +51,7 @@ pub struct Options {
     /// Directory for <date>.md and <date>.csv [default: print only]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Checkout in whose manual and README the measured figures are replaced
+    /// Checkout of the repository whose manual and README get the newly measured figures
     #[arg(long, value_name = "DIR")]
     manual: Option<PathBuf>,
 }

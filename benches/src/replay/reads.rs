@@ -1,4 +1,5 @@
-//! The work of API servers besides writes: each watches every kind, and they take turns to compact and to list all pods.
+//! Simulates the API servers' work other than writes. Each server watches every kind of object, and the servers take turns to
+//! compact and to list all pods.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -32,10 +32,10 @@ const WRITES_OF_POD: u64 = 6;
 /// Events live for an hour, and all events of the same minute share a lease.
 const EVENT_MINUTES: u64 = 60;
 const MINUTE: Duration = Duration::from_secs(60);
-/// Changes of one kind that are in flight at a time.
+/// Maximum number of changes of one kind that are in flight at the same time.
 pub const IN_FLIGHT_MAX: usize = 256;
 
-/// Stores the cluster as it is after an hour. Returns the revision.
+/// Stores the objects that the cluster has after running for an hour. Returns the store's revision.
 pub async fn populate(replay: &Replay, connections: &[Connection]) -> Result<i64> {
     for ((prefix, bytes), count) in [(LEASES, replay.nodes), (NODES, replay.nodes), (PODS, replay.pods)] {
         fill(connections, prefix, 0..count, bytes).await?;
@@ -80,7 +80,8 @@ pub async fn run(replay: &Replay, connections: &[Connection], meter: &Meter) -> 
 }
 
 impl Replay {
-    /// Calls `work` with the number of its turn and the time at which it was due, whether or not earlier calls have ended.
+    /// Calls `work` once in each `period`, with the number of the call and the time at which the call was due. It does not wait for
+    /// earlier calls to end.
     pub(super) async fn every(
         &self,
         period: Duration,
@@ -102,7 +103,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// Returns the revision.
+    /// Puts one object, and returns the revision of the write.
     async fn put(&mut self, (prefix, bytes): Kind, number: u64, lease: i64, due: Instant) -> Result<i64> {
         let request =
             PutRequest { key: key(prefix, number), value: value(bytes, number), lease, ..Default::default() };

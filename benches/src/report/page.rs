@@ -24,7 +24,7 @@ const README: &str = "README.md";
 const BEGIN: &str = "<!-- Generated from performance.csv by `make bench`. -->\n";
 const END: &str = "<!-- End of the generated part. -->\n";
 
-/// Records `run` in the checkout at `root`, and writes everything that shows figures.
+/// Records `run` in the checkout at `root`, and rewrites every file that shows figures.
 pub fn publish(root: &Path, run: Run) -> Result<()> {
     let mut runs = recorded(root)?;
     runs.push(run);
@@ -43,7 +43,7 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// The runs with only those samples that a table shows.
+/// Returns a copy of `runs` without the samples that no table shows, and without the runs that then have no samples.
 fn shown(runs: &[Run]) -> Vec<Run> {
     let is_shown = |at: usize, metric: Metric| {
         let mut tables = TABLES.iter().filter(|table| table.rows.iter().any(|row| row.0 == metric));
@@ -74,9 +74,9 @@ fn files(root: &Path, runs: &[Run]) -> Result<Vec<(PathBuf, String)>> {
     ])
 }
 
-/// One metric as one run has measured it.
+/// One metric, as measured by one run.
 struct Figure {
-    /// Position of the run in the record.
+    /// Position of the run in the list of recorded runs.
     run: usize,
     metric: Metric,
     report: Report,
@@ -127,7 +127,7 @@ fn page(runs: &[Run]) -> String {
     format!("{tables}Processors: {}.\n", processors.join("; "))
 }
 
-/// `None` if no row of the table was measured.
+/// Returns the text for one table, or `None` if no row of the table was measured.
 fn section(runs: &[Run], table: &Table) -> Option<String> {
     let line = |cells: Vec<String>| format!("| {} |\n", cells.join(" | "));
     let row = |(metric, name): &(Metric, &str)| {
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn every_measured_figure_has_a_row() {
-        // The growth of a list's latency can be read from the rows for the three sizes.
+        // The tables need no row for `ListGrowth`, because the list latencies at the three sizes already show the growth.
         for metric in goals::rows(&[]).map(|row| row.metric).filter(|metric| *metric != Metric::ListGrowth) {
             assert!(TABLES.iter().flat_map(|table| table.rows).any(|row| row.0 == metric), "{metric:?}");
         }

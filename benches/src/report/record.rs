@@ -10,11 +10,11 @@ use crate::goals::{self, Metric};
 use crate::server::Kind;
 use crate::suite::Sample;
 
-/// One call of the suite.
+/// One run of `benches suite`.
 #[derive(Debug, Clone)]
 pub struct Run {
     pub date: String,
-    /// Members of each etcd and of each raft store.
+    /// Number of members of each etcd and of each raft store.
     pub members: usize,
     /// Number and length of the rounds, in words.
     pub rounds: String,

@@ -28,7 +28,7 @@ pub struct Table {
     pub members: Members,
     /// Servers with their headings.
     pub columns: &'static [(Kind, &'static str)],
-    /// Our store and the peer that the factor compares.
+    /// Our store and the other server whose ratio the table shows.
     pub factor: (Kind, Kind),
     pub rows: &'static [(Metric, &'static str)],
 }
@@ -151,7 +151,7 @@ pub const TABLES: &[Table] = &[
     },
 ];
 
-/// Figures of the README, each of our raft store beside etcd.
+/// The figures in the README. Each compares our raft store with etcd.
 pub const HEADLINES: [(Members, Metric, &str); 5] = [
     (Members::One, CreateThroughput, "creates of 1 KiB, one member on one core"),
     (Members::Any, GroupCreateCpu, "CPU for a create, three members together"),

@@ -1,4 +1,4 @@
-//! Single requests to kube-apiserver as the cluster's administrator, by curl. No request is repeated, so no failure is hidden.
+//! Sends single requests to kube-apiserver with curl, as the cluster's administrator. No request is retried, so no failure is hidden.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::process::Command;
 
-/// Longer than kube-apiserver's own timeout of one minute, because its error reply is more informative.
+/// This limit is longer than kube-apiserver's own timeout of one minute, because the server's error reply is more informative.
 const REQUEST_MAX: Duration = Duration::from_secs(90);
 /// Length of the status code that curl appends to the body.
 const STATUS_DIGITS: usize = 3;
@@ -40,7 +40,7 @@ pub struct List<T> {
 #[serde(default, rename_all = "camelCase")]
 pub struct ListMetadata {
     pub resource_version: String,
-    /// Empty on the last page.
+    /// The continue token. It is empty on the last page.
     #[serde(rename = "continue")]
     pub token: String,
     pub remaining_item_count: u64,

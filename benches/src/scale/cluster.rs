@@ -107,7 +107,7 @@ impl Cluster {
         command.arg("--kubeconfig").arg(self.api().pki.join("admin.conf"));
         command.args(["--manage-all-nodes", "--v=WARN"]);
         command.arg(format!("--node-lease-duration-seconds={}", NODE_LEASE.as_secs()));
-        // Otherwise kwok would also read the user's own configuration.
+        // Without its own `HOME`, kwok would also read the user's configuration.
         command.env_clear().env("HOME", &self.dir);
         self.kwok = Some(start(command, &self.dir.join("kwok.log"))?);
         Ok(())
@@ -180,7 +180,8 @@ impl Cluster {
     }
 }
 
-/// The cluster's configuration. Its time limits are long, so that a busy machine loses no leader and no node.
+/// Returns the cluster's configuration. Its time limits are long, so that on a busy machine no leader loses its
+/// lease and no node counts as lost.
 fn config(storage: Storage, port: u16, dir: &Path) -> Result<Value> {
     let elected = || -> Result<Value> {
         Ok(json!({

@@ -1,6 +1,7 @@
 //! Counts kube-apiserver's compactions, by reading the datastore directly.
 //!
-//! kube-apiserver writes the revision to a key and then compacts. A compaction is counted when the datastore refuses a read below it.
+//! kube-apiserver writes the revision of a compaction to a key, and then compacts. The compaction is counted once the datastore
+//! refuses a read at an older revision.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -15,7 +15,8 @@ use super::api::{Api, List};
 use super::compactions::COMPACTION_INTERVAL;
 
 pub const EVENT_TTL: Duration = Duration::from_secs(90);
-/// Less than [`EVENT_TTL`], because the lease of an event starts before the event is written.
+/// The shortest time for which an event must exist. It is less than [`EVENT_TTL`], because the lease of an event starts before
+/// the event is written.
 const EVENT_LIFE_MIN: Duration = Duration::from_secs(60);
 const PAGE_EVENTS_MAX: u32 = 500;
 /// Pause after a page. It lets writes and compactions happen during a list.
@@ -39,7 +40,7 @@ pub struct EventCounts {
     pub continued_pages: u64,
     /// Lists that were abandoned because their revision had been compacted.
     pub expired_tokens: u64,
-    /// Events that were in one complete list and not in the next.
+    /// Number of events that were in one complete list and missing from the next list.
     pub expired: u64,
     /// Events in the latest list, as counted by its first page.
     pub present: u64,
@@ -103,7 +104,8 @@ impl<'a> Pager<'a> {
             sleep(PAGE_PAUSE).await;
             // A continue token is URL-safe base64, so it needs no escaping.
             let reply = self.api.get(&format!("{path}&continue={token}")).await?;
-            // kube-apiserver compacts to the revision that was current one interval earlier. A younger token must work.
+            // kube-apiserver compacts to the revision that was current one interval earlier. So a continue token that is younger than
+            // one interval must still work.
             if reply.status == GONE && asked_at.elapsed() >= COMPACTION_INTERVAL {
                 return Ok(None);
             }
@@ -140,7 +142,7 @@ impl Listing {
         }
     }
 
-    /// Checks a page against those before it, and returns its continue token.
+    /// Checks that a page fits the earlier pages of the list, and returns its continue token.
     fn add(&mut self, page: List<Event>) -> Result<String> {
         let Self { revision, total, names, .. } = self;
         let shown = &page.metadata.resource_version;

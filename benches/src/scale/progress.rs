@@ -1,4 +1,4 @@
-//! Bounds a wait by its progress instead of its length, so that the bound fits every size and machine.
+//! Limits a wait by the time without progress instead of the total time, so that one limit fits every cluster size and machine.
 
 use std::time::Duration;
 

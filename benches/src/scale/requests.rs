@@ -13,12 +13,13 @@ use super::api::Api;
 const API_REQUESTS: &str = "apiserver_request_total{";
 const DATASTORE_REQUESTS: &str = "etcd_requests_total{";
 const DATASTORE_ERRORS: &str = "etcd_request_errors_total{";
-/// kube-apiserver compares its cache with a list at the cache's revision. If that revision is compacted, the list fails, on etcd as well.
+/// kube-apiserver compares its cache with a list from the datastore at the cache's revision. If that revision is compacted, the
+/// list fails. This happens with etcd too.
 const COMPARISONS: &str = "apiserver_storage_consistency_checks_total{";
 /// Labels of the reads of `events::Pager`. The pager judges their errors itself, because a continue token is allowed to expire.
 const PAGES: [&str; 2] = ["operation=\"list\"", "resource=\"events\""];
 
-/// Maps each series of a counter, including its labels, to its value.
+/// Maps each time series of a counter (its name and labels) to its value.
 pub struct Requests(BTreeMap<String, u64>);
 
 impl Requests {
@@ -73,7 +74,7 @@ impl Requests {
         })
     }
 
-    /// Number of errors in a series of datastore errors that come from kube-apiserver's cache consistency checks.
+    /// Returns how many of the datastore errors in this time series were caused by kube-apiserver's cache consistency checks.
     fn failed_comparisons(&self, series: &str) -> u64 {
         let labels = series
             .strip_prefix(DATASTORE_ERRORS)

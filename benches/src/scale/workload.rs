@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::api::Api;
 use super::progress::Progress;
 
-/// Each node gets 256 of these addresses. k0s's default network has room for 256 nodes only.
+/// The address range of all pods. Each node gets 256 addresses, and k0s's default range has room for only 256 nodes.
 pub const POD_NETWORK: &str = "10.128.0.0/10";
 pub const NODES_MAX: u32 = 1 << 14;
 /// Leaves room in [`NODE_CAPACITY_PODS`] for the 25 % of extra pods that a rolling update starts.
@@ -21,7 +21,7 @@ pub const PODS_PER_NODE_MAX: u32 = 80;
 const NODE_CAPACITY_PODS: u32 = 110;
 const PODS_PER_DEPLOYMENT: u32 = 100;
 const CONCURRENT_CREATES: usize = 8;
-/// Label of a pod with the number of the round that created it.
+/// The pod label whose value is the number of the round that created the pod.
 const ROUND: &str = "round";
 
 const NODES: &str = "/api/v1/nodes";
@@ -177,11 +177,11 @@ struct DeploymentStatus {
 }
 
 impl Deployment {
-    /// Sum of the pods to create, to delete and to become available.
+    /// Returns the number of pods that must still be created, deleted or become available.
     fn changes_left(&self) -> u64 {
         let (wanted, status) = (self.spec.replicas, &self.status);
         if status.observed_generation < self.metadata.generation {
-            // The status describes the previous round.
+            // The status still describes the previous round, so all changes are left.
             return 3 * wanted;
         }
         wanted.saturating_sub(status.updated_replicas)
