@@ -59,21 +59,21 @@ pub enum StreamCommand {
         stream: String,
         responses: usize,
     },
-    /// Show the next events per watch, however they were spread over responses.
+    /// Show the next events, grouped by watch, regardless of how the server has split them into responses.
     Events {
         stream: String,
         events: usize,
     },
     /// Wait until every stream has delivered all its events, then show them as `Events` does.
     Sync,
-    /// Drop the stream. Closing only the sending side would not end it on etcd.
+    /// Drop the stream. On etcd, closing only the sending side would not end the stream.
     Close {
         stream: String,
     },
 }
 
 impl StreamCommand {
-    /// The stream that the command is for; `None`: all streams.
+    /// The stream that the command applies to. `None` means all streams.
     pub fn stream(&self) -> Option<&str> {
         match self {
             Self::Watch { stream, .. }

@@ -1,3 +1,3 @@
-//! Earlier paths of modules that are now in `testkit`. The root of the crate re-exports them.
+//! Keeps the old paths of the modules that have moved to `testkit`. The root of this crate re-exports them.
 
 pub use testkit::{database, disk, ports, server};

@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 
 use crate::render;
 
-/// A key that is not in any list of keys below `/`.
+/// A key that does not begin with `/`, so a list of the keys below `/` does not include it.
 const BESIDE: &str = "no/slash/in/front";
 
 /// Returns the text for the server at `endpoint`. The server's last change must be to a key below `/`.

@@ -15,7 +15,7 @@ use crate::session::Session;
 /// Number of commands that each server runs before the answers are compared.
 const STRETCH: usize = 100;
 
-/// Stands for the answer of a server whose process has exited by itself.
+/// The placeholder that is used as the answer of a server whose process has exited by itself.
 const GONE: &str = "the server has ended";
 
 pub struct Difference {
@@ -107,7 +107,7 @@ pub async fn run(program: &[Command], sides: &mut (Side, Side)) -> Result<Option
 /// Runs `program` on fresh servers of the two flavors.
 ///
 /// # Errors
-/// As [`run`].
+/// The same as for [`run`].
 pub async fn run_fresh(program: &[Command], flavors: (Flavor, Flavor)) -> Result<Option<Difference>> {
     run(program, &mut start(flavors).await?).await
 }

@@ -21,7 +21,7 @@ use self::random::Random;
 use crate::command::{AuthCommand, Command, StreamCommand};
 use crate::symbol;
 
-/// Weight with which each kind of command is chosen, in relation to the others; 0 is never.
+/// The relative weight with which each kind of command is chosen. A kind with weight 0 is never chosen.
 #[derive(Clone, Debug)]
 pub struct Weights {
     pub range: u32,
@@ -99,7 +99,8 @@ pub struct Generator {
     weights: Weights,
     /// Number of streams opened so far for watches at future revisions. Each has one watch and its own name.
     future_streams: u32,
-    /// Number of leases so far whose id the server picked. Their times to live differ, so their order does not depend on timing.
+    /// Number of leases so far whose id the server picked. Their times to live differ, so the order in which they are
+    /// listed does not depend on timing.
     picked_leases: i64,
 }
 
@@ -167,8 +168,9 @@ impl Generator {
         program.push(command);
     }
 
-    /// Generates a `RangeStream` request, never with a sort target but no sort order. etcd refuses to stream in a non-default
-    /// order, but accepts that case: it then continues after whichever key it sent last, and counts the rest from there.
+    /// Generates a `RangeStream` request. It never has a sort target without a sort order. etcd refuses to stream in
+    /// a non-default order, but it accepts that combination. It then continues after whichever key it sent last, and
+    /// counts the remaining keys from there.
     fn range_stream(&mut self) -> RangeRequest {
         let mut request = self.random.range(0);
         if request.sort_order == 0 {

@@ -34,7 +34,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// Returns the names of the `.txt` files in a directory, so that a test can check that each file has a test of its name.
+/// Returns the names of the `.txt` files in a directory, so that a test can check that each file has a test with the same name.
 ///
 /// # Errors
 /// When the directory cannot be read.

@@ -34,7 +34,7 @@ const RESERVED: [&str; 24] = [
     "watch",
 ];
 
-/// A run of one byte at least this long is printed as `x*N`.
+/// A sequence of at least this many equal bytes is printed as `x*N`.
 const RUN_MIN: usize = 32;
 
 pub fn is_reserved(word: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Commands to text: the exact inverse of [`crate::parse`], for programs that were generated.
+//! Prints the commands of generated programs as text. This is the exact inverse of [`crate::parse`].
 
 use proto::authpb::permission;
 use proto::etcdserverpb::compare::{CompareTarget, TargetUnion};

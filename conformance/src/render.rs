@@ -17,7 +17,7 @@ use tonic::Status;
 
 use crate::{literal, print};
 
-/// A value longer than this that is not a run of one byte is shown by length and checksum.
+/// A value longer than this is shown as its length and checksum, unless it only repeats one byte.
 const VALUE_SHOWN_MAX: usize = 256;
 
 /// Values that the server picked by itself.
@@ -32,7 +32,8 @@ pub struct Names {
 }
 
 impl Names {
-    /// `rev=N` for a complete header, `(rev=N)` for one with a revision only, `()` for an empty and `(none)` for no header.
+    /// Formats a response header: `rev=N` if it is complete, `(rev=N)` if it has only a revision, `()` if it is
+    /// empty, and `(none)` if it is missing.
     pub fn header(&self, header: Option<&ResponseHeader>) -> String {
         let Some(header) = header else { return "(none)".into() };
         let complete = header.cluster_id == self.cluster_id
@@ -212,7 +213,7 @@ impl Names {
         text
     }
 
-    /// A watch response without its events.
+    /// Formats a watch response without its events.
     pub fn watch_head(&self, response: &WatchResponse) -> String {
         let mut text = format!("id={} {}", response.watch_id, self.header(response.header.as_ref()));
         let flags =

@@ -1,8 +1,8 @@
 //! One client of one server: runs commands in order and turns each answer into text.
 //!
-//! Symbols are replaced here from what this session has seen itself, so two sessions that get the same answers send the
-//! same requests. Before anything whose effect on a lagging watch is a matter of timing (a compaction, a cancellation)
-//! the session waits until its streams have caught up.
+//! Symbols such as `head` are replaced here by values that this session has seen itself, so two sessions that get the same
+//! answers send the same requests. Before a compaction or a cancellation, the session waits until its watch streams have caught
+//! up, because the effect of these commands on a lagging watch depends on timing.
 
 mod auth;
 mod resolve;
@@ -69,7 +69,7 @@ impl Session {
         session.names.member_id = header.member_id;
         session.head = header.revision;
         let members = session.cluster.member_list(MemberListRequest::default()).await;
-        // A server with authentication enabled refuses this request. A new server never has it enabled.
+        // A server with authentication enabled refuses this request, but a new server never has authentication enabled.
         let members = members.map(|response| response.into_inner().members).unwrap_or_default();
         let others = members.iter().map(|member| member.id).filter(|id| *id != header.member_id);
         session.names.others = others.collect();
@@ -110,7 +110,7 @@ impl Session {
         }
     }
 
-    /// The answer to `command` as text. A session can't restart its server.
+    /// Runs `command`, and returns its answer as text. A session cannot restart its server.
     pub async fn run(&mut self, command: &Command) -> String {
         match timeout(2 * ANSWER_DEADLINE, self.answer(command)).await {
             Ok(Ok(Ok(text))) => text,
@@ -236,7 +236,7 @@ impl Session {
         Ok(self.names.range(&response))
     }
 
-    /// Shows the whole stream as one answer, as a client that collects it does.
+    /// Shows the whole stream as one answer, as a client that collects all its messages would see it.
     async fn range_stream(&mut self, request: &RangeRequest) -> Result<String, Status> {
         let request = self.request(self.resolved_range(request));
         let mut chunks = self.kv.range_stream(request).await?.into_inner();

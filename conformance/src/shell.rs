@@ -1,9 +1,9 @@
 //! Runs command lines of the real `etcdctl` and `etcdutl` on a real etcd and on ours, and compares the results.
 //!
-//! A script (`conformance/etcdctl/*.txt`, read by [`parse`]) starts two fresh servers and runs every command on both ([`side`]). Exit
-//! status, standard output and standard error must be equal, once values that differ between any two servers are replaced by names
-//! ([`normal`]). The expected result is what etcd does in the same run. So a script only says whether a command succeeds: without that, a
-//! mistyped command would fail on both, and the test would pass.
+//! A script (`conformance/etcdctl/*.txt`, read by [`parse`]) starts two fresh servers and runs every command on both ([`side`]).
+//! Exit status, standard output and standard error must be equal, once values that differ between any two servers are replaced by
+//! names ([`normal`]). The expected result is what etcd does in the same run. So a script only says whether a command must
+//! succeed. Without that information, a mistyped command would fail on both servers, and the test would pass.
 
 mod normal;
 mod parse;
@@ -34,7 +34,7 @@ pub async fn check(path: &Path) -> Result<()> {
     for step in &script.steps {
         let outcomes = tokio::join!(perform(step, &mut etcd), perform(step, &mut ours));
         let place = || format!("{}:{}: {}", path.display(), step.line, step.text);
-        // Earlier differences may be the cause.
+        // Include the earlier differences in the message, because they may have caused the failure.
         let failed = |server: &str| format!("{differences}{server}: {}", place());
         let outcome = outcomes.0.with_context(|| failed("etcd"))?;
         let our_outcome = outcomes.1.with_context(|| failed("ours"))?;

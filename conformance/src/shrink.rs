@@ -1,7 +1,7 @@
 //! Makes a failing program small: leaves out commands, then parts of commands, as long as it still fails.
 //!
-//! This module knows nothing about servers: the caller decides whether a program still fails. The number of trials is limited,
-//! because each trial starts two fresh servers.
+//! This module knows nothing about servers: the caller decides whether a program still fails. The number of attempts is limited,
+//! because each attempt starts two fresh servers.
 
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};

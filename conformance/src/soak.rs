@@ -58,7 +58,7 @@ use random::Random;
 pub use storage::Storage;
 use watches::Watcher;
 
-/// With fewer keys, the runs that are written and deleted would not fit.
+/// The minimum size of the store. With fewer keys, the long sequences of adjacent keys that are written and deleted would not fit.
 const KEYS_MIN: usize = 1000;
 /// Shortest time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
@@ -71,7 +71,7 @@ pub struct Config {
     pub seed: u64,
     /// Number of keys that the store grows to, again and again.
     pub keys: usize,
-    /// Approximate size of the values of that many keys.
+    /// Approximate total size of the values when the store has `keys` keys.
     pub bytes: u64,
     pub length: Length,
     /// Print every step.
@@ -80,7 +80,7 @@ pub struct Config {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Length {
-    /// The first round has every kind of step.
+    /// Run this many rounds. The first round has every kind of step.
     Rounds(u64),
     /// No step begins after this time.
     Time(Duration),
@@ -121,17 +121,17 @@ pub async fn run(config: &Config) -> Result<Counts> {
     }
 }
 
-/// State of a run. Its methods are in the modules of their steps.
+/// The state of a soak test run. Each kind of step adds its methods in its own module.
 struct Soak {
     config: Config,
     cluster: Cluster,
     data: Data,
     model: Model,
-    /// Seeded anew for each step, so that the timing of one step does not change the numbers of later ones.
+    /// The generator is seeded anew for each step, so that the timing of one step does not change the random numbers of later steps.
     random: Random,
     /// Watchers that stay open from step to step.
     watchers: Vec<Watcher>,
-    /// Leases that the store may revoke at any moment; empty between steps.
+    /// Leases that the store may revoke at any moment. The list is empty between steps.
     expiring: Vec<leases::Expiring>,
     counts: Counts,
 }

@@ -25,7 +25,7 @@ use crate::render::{self, Names};
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
 /// etcd drops a progress request while a watch is behind, so the request is repeated at this interval.
 const PROGRESS_RETRY: Duration = Duration::from_millis(30);
-/// Requests and responses under way per stream; a full queue makes the server wait, as a slow client does.
+/// Capacity of each stream's queues of requests and responses. A full queue makes the server wait, as a slow client does.
 const QUEUE: usize = 1024;
 const BROADCAST_ID: i64 = -1;
 
@@ -35,13 +35,13 @@ pub struct Stream {
     /// Responses that were received but not shown yet.
     pending: VecDeque<Result<WatchResponse, Status>>,
     watches: BTreeMap<i64, Watch>,
-    /// Highest revision a stream-wide progress answer has promised since the last watch was created.
+    /// The highest revision in any progress answer for the whole stream since the last watch was created.
     promised: i64,
-    /// Progress requests since the last watch was created that were not answered yet, or were dropped.
+    /// Number of progress requests that were sent since the last watch was created, and that the server has dropped or not answered yet.
     unanswered: usize,
     /// Unanswered progress requests from before the last watch was created. Their answers say nothing about that watch.
     stale: usize,
-    /// The revision at which the last watch was created; no stale answer is above it.
+    /// The revision at which the last watch was created. No answer to a `stale` progress request has a higher revision.
     created_at: i64,
     violations: Vec<String>,
     ended: bool,
@@ -51,14 +51,14 @@ pub struct Stream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caught {
     Up,
-    /// A watch of the stream starts above the current revision, which holds back every progress answer. So it depends on timing
-    /// which events the other watches have delivered so far.
+    /// A watch of the stream starts at a future revision, so the server answers no progress request. It then depends on timing which
+    /// events the other watches have delivered so far.
     WaitsForTheFuture,
 }
 
 #[derive(Debug, Default)]
 struct Watch {
-    /// The start revision in the request. 0 means from the next change on, and does not hold back progress answers.
+    /// The start revision in the request. With 0, the watch starts at the next change, and does not delay progress answers.
     start_revision: i64,
     /// The lowest revision that an event may have.
     first_revision: i64,
@@ -81,7 +81,7 @@ impl Stream {
         tokio::spawn(async move {
             let mut stream = match client.watch(request).await {
                 Ok(response) => response.into_inner(),
-                // If the receiver is gone, the error isn't needed any more.
+                // If the receiver is gone, nobody needs the error any more.
                 Err(status) => return incoming.send(Err(status)).await.unwrap_or_default(),
             };
             loop {
@@ -161,7 +161,7 @@ impl Stream {
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await
     }
 
-    /// The next `count` responses, as they came.
+    /// Shows the next `count` responses, as the server has sent them.
     pub async fn expect(&mut self, count: usize, names: &Names) -> String {
         let mut lines = Vec::new();
         for _ in 0..count {
@@ -224,7 +224,8 @@ impl Stream {
         Ok(Caught::Up)
     }
 
-    /// etcd keeps a compacted watch registered, which holds back progress, until the client cancels it.
+    /// Cancels the compacted watches. etcd keeps such a watch registered until the client cancels it, and answers no
+    /// progress request meanwhile.
     async fn drop_compacted(&mut self) -> Result<()> {
         while let Some(id) = self.watches.iter().find(|(_, watch)| watch.compacted).map(|(id, _)| *id) {
             self.watches.remove(&id);
@@ -233,7 +234,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Events that have arrived and were not shown, by watch and without progress answers.
+    /// Returns the events that have arrived and were not shown yet, grouped by watch. Progress answers are left out.
     pub fn take_pending(&mut self, names: &Names) -> String {
         let pending: Vec<_> = self.pending.drain(..).collect();
         let text = by_watch(pending.into_iter().filter(|message| !is_answer_to_sync(message)), names);
@@ -310,7 +311,8 @@ impl Stream {
         watch.in_fragments = response.fragment;
     }
 
-    /// Progress answers come in the order of the requests, so after an answer above `created_at` no stale answer can follow.
+    /// Progress answers come in the order of their requests. So once an answer has a revision above `created_at`, no answer to a
+    /// request from before the last watch can follow.
     fn check_progress(&mut self, revision: i64) {
         if self.stale > 0 && revision <= self.created_at {
             self.stale -= 1;
@@ -328,8 +330,8 @@ impl Stream {
     }
 }
 
-/// True for responses that `catch_up` causes, not the program: progress answers, and the confirmation that a compacted watch
-/// was cancelled.
+/// True for responses that were caused by `catch_up` and not by the program under test: progress answers, and the confirmation
+/// that a compacted watch was cancelled.
 fn is_answer_to_sync(message: &Result<WatchResponse, Status>) -> bool {
     message.as_ref().is_ok_and(|response| {
         render::is_progress(response)

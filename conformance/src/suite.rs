@@ -81,7 +81,7 @@ pub struct Suite {
     pub passing: usize,
 }
 
-/// Tests, or parts of them (`Test/part`), that do not run, and why.
+/// Maps each test or subtest (`Test/part`) that does not run to the reason.
 pub type Excluded = BTreeMap<&'static str, &'static str>;
 
 /// Results of a binary's tests.
@@ -235,7 +235,7 @@ impl Outcome {
                 continue;
             };
             let name = rest.split(' ').next().unwrap_or_default().to_owned();
-            // Subtests belong to their test.
+            // A subtest, whose name has a slash, is not counted separately from its test.
             match verdict {
                 _ if name.contains('/') => {}
                 "PASS" => outcome.passed.push(name),
@@ -275,7 +275,7 @@ impl Outcome {
     }
 
     /// # Errors
-    /// When a test failed, or the binary itself.
+    /// When a test failed, or the binary itself failed.
     pub fn check_failures(&self, suite: &Suite) -> Result<()> {
         let binary = suite.binary;
         let Some(trouble) = &self.trouble else {

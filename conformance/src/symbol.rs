@@ -1,4 +1,5 @@
-//! Numbers a command's author cannot know: the current revision, a key's mod revision, an id the server picked.
+//! Symbols for numbers that a command's author cannot know, such as the current revision, a key's mod revision,
+//! or an id that the server picked.
 //!
 //! These symbols are written `head`, `head-3`, `known`, `#1` and `self`. Inside a request they are encoded as numbers that no
 //! server ever uses, and [`crate::session::Session`] replaces them just before sending. So a program stays meaningful when
@@ -12,14 +13,14 @@ const REACH: i64 = 1 << 20;
 const HEAD: i64 = BASE;
 const KNOWN: i64 = BASE + 2 * REACH;
 const LEASE: i64 = BASE + 4 * REACH;
-/// The member that answers.
+/// Stands for the id of the member that answers.
 pub const SELF: u64 = u64::MAX - 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Symbol {
     /// The revision of the last answer's header, plus an offset.
     Head(i64),
-    /// The mod revision this session saw last for the key at hand.
+    /// The mod revision that this session has last seen for the key of the request.
     Known,
     /// The n-th lease whose id the server picked, counted from 1.
     Lease(usize),

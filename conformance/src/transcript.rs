@@ -1,9 +1,9 @@
 //! Transcripts: files of commands with the exact answers of a real etcd.
 //!
-//! Each file is run on a fresh server. Lines that start with `>` are commands, with `#` comments, and with `@server` options.
-//! The lines after a command, up to the next blank line, are its answer. `outcome COMMAND` shows only whether the command failed,
-//! for answers that depend on the size of the database. Where our server differs on purpose, etcd's answer is followed by
-//! `@ours because <reason>` and our answer. `UPDATE_TRANSCRIPTS=1` writes etcd's answers into the file.
+//! Each file is run on a fresh server. A line that starts with `>` is a command, `#` starts a comment, and `@server` sets
+//! options. The lines after a command, up to the next blank line, are its answer. `outcome COMMAND` shows only whether the
+//! command failed, for answers that depend on the size of the database. Where our server differs on purpose, etcd's answer is
+//! followed by `@ours because <reason>` and our answer. `UPDATE_TRANSCRIPTS=1` writes etcd's answers into the file.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -50,7 +50,7 @@ struct Difference {
 /// answers to the file instead. A server that keeps everything in memory runs the file only up to the first restart.
 ///
 /// # Errors
-/// When the file is broken, the server fails, or an answer differs; the message shows expected and found.
+/// When the file is broken, the server fails, or an answer differs; the message shows the expected and the actual answer.
 pub async fn check(path: &Path, flavor: Flavor) -> Result<()> {
     let mut transcript = Transcript::read(path)?;
     let update =

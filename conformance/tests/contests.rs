@@ -27,7 +27,7 @@ struct Client {
 }
 
 impl Client {
-    /// A client with the leases 1, 2 and 3.
+    /// Returns a client of a server that has leases with the ids 1, 2 and 3.
     async fn new(flavor: Flavor) -> Self {
         let server = Server::start(flavor, Options::default()).await.unwrap();
         let channel = Endpoint::from_shared(server.endpoint()).unwrap().connect().await.unwrap();

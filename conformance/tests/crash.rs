@@ -33,7 +33,7 @@ const BESIDE: usize = 14;
 /// Identifies a write by its writer and its sequence number for that writer.
 type Write = (usize, u64);
 
-/// Facts that are certain across all rounds.
+/// Everything that the test knows for certain about the store, collected over all rounds.
 #[derive(Default)]
 struct Known {
     /// Acknowledged writes by revision.
@@ -167,7 +167,7 @@ async fn check(server: &Server, known: &mut Known) {
         assert_eq!(a, b, "a transaction is visible as a whole or not at all");
         let stored = a.copied().unwrap_or(0);
         let acknowledged = known.stored[by];
-        // The write that was in flight may or may not be stored. Either way, the next write gets a number above the stored one.
+        // The write that was in flight may or may not be stored. Either way, the next write gets a higher number than the last stored write.
         assert!(
             (acknowledged..=acknowledged + 1).contains(&stored),
             "writer {by} had {acknowledged} acknowledged, {stored} is stored"

@@ -33,7 +33,8 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 const WRITERS: usize = 6;
-/// A write puts `RING` of the `RING_KEYS` keys of a ring. That makes enough rows for an image of the index every few rounds.
+/// A write puts `RING` of the `RING_KEYS` keys of a ring. That adds enough rows for the server to save an image
+/// of its index every few rounds.
 const RING: u64 = 20;
 const RING_KEYS: u64 = 30;
 /// Number of revisions that the watch sees before a kill, chosen by the seed. Kills hit both just-started and busy servers.
@@ -48,14 +49,14 @@ const ALL: &[u8] = b"\0";
 #[derive(Clone, Debug, Default)]
 struct Writer {
     id: usize,
-    /// The last write that is known to be there, and its revision; 0 before the first.
+    /// The last write that is known to be stored, and its revision. Both are 0 before the first write.
     done: u64,
     revision: i64,
     /// A write whose answer never came.
     in_flight: Option<u64>,
 }
 
-/// The keys as they must be now, from everything that the watch has reported.
+/// The expected current state of the keys, computed from all events that the watch has reported.
 #[derive(Default)]
 struct Model {
     revision: i64,
@@ -174,7 +175,7 @@ impl Writer {
         Bytes::from(format!("{}/{name}", self.id))
     }
 
-    /// Finds out what became of the write in flight; everything else must be as it was acknowledged.
+    /// Finds out whether the write in flight was stored. All other writes must be stored as they were acknowledged.
     fn settle(&mut self, model: &Model) {
         let pair = ["a", "b"].map(|name| model.keys.get(&self.key(name)));
         let [Some(a), Some(b)] = pair else {
@@ -260,7 +261,7 @@ async fn compact(channel: Channel, seen: Arc<AtomicI64>) {
         };
         match client.compact(request).await {
             Ok(_) => {}
-            // Nothing new to compact since the last time, here or before the kill.
+            // This revision was already compacted, either by this loop or before the kill.
             Err(status) if status.code() == tonic::Code::OutOfRange => {}
             Err(_) => return,
         }
@@ -307,7 +308,7 @@ fn revision(event: &Event) -> i64 {
     event.kv.as_ref().expect("an event has a key").mod_revision
 }
 
-/// Writer and number, from a key and a value.
+/// Returns the writer and the number of the write that has stored this key-value.
 fn write_of(kv: &KeyValue) -> Option<(usize, u64)> {
     let writer = std::str::from_utf8(&kv.key).ok()?.split('/').next()?.parse().ok()?;
     Some((writer, std::str::from_utf8(&kv.value).ok()?.parse().ok()?))

@@ -1,4 +1,5 @@
-//! Clients in other languages: programs in `conformance/clients`, on ours and on a real etcd, which shows that the programs are right.
+//! Runs the client programs in `conformance/clients`, which are written in other languages. Each runs on our server, and on a
+//! real etcd to show that the program is right.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -9,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-/// Far longer than the half minute that the slowest client program takes.
+/// Time limit for a client program. It is far longer than the half minute that the slowest program takes.
 const DEADLINE: Duration = Duration::from_secs(300);
 
 /// Runs a program to its end. When the program prints the line "kill", this kills and restarts the server, and then answers.

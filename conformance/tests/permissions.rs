@@ -1,4 +1,4 @@
-//! Permissions that each RPC needs while auth is on: one table, compared with a real etcd and with ours.
+//! Tests the permissions that each RPC needs while authentication is on. One table is checked on a real etcd and on our server.
 
 use bytes::Bytes;
 use proto::authpb::{Permission, permission::Type};
@@ -26,7 +26,7 @@ use tonic::{Request, Status};
 
 const NOBODY: &str = "etcdserver: user name is empty";
 const DENIED: &str = "etcdserver: permission denied";
-/// Any other error is about the request, not about who sends it.
+/// The errors with which a server refuses a caller. Any other error is about the request, not about who sends it.
 const REFUSALS: [&str; 4] =
     [NOBODY, DENIED, "etcdserver: invalid auth token", "etcdserver: revision of auth store is old"];
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
@@ -40,7 +40,7 @@ const LEASE: i64 = 77;
 enum Need {
     Nothing,
     AnyUser,
-    /// The permission for the keys that are concerned.
+    /// The permission for the keys that the request concerns.
     Keys,
     Root,
 }

@@ -8,7 +8,7 @@ const BRANCH_KEYS: usize = 24 * 64;
 const KEYS: usize = 5000;
 const BYTES: u64 = 4_000_000;
 
-/// Counts that every run must raise.
+/// The counts that must be above zero after every run.
 const ALWAYS: [Count; 31] = [
     Count::Creates,
     Count::Updates,

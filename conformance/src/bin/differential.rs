@@ -20,16 +20,16 @@ struct Arguments {
     /// Commands to run altogether
     #[arg(long, default_value_t = 50_000)]
     ops: usize,
-    /// First seed; every program takes the next one
+    /// Seed of the first random program. Each further program uses the next number
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Commands per program; each program starts on fresh servers
     #[arg(long, default_value_t = 5_000)]
     length: usize,
-    /// Go on until something differs
+    /// Keep running until the servers' answers differ
     #[arg(long)]
     endless: bool,
-    /// The server whose answers are right: etcd, sqlite or memory
+    /// The reference server, whose answers count as correct: etcd, sqlite or memory
     #[arg(long, default_value = "etcd", value_parser = flavor)]
     left: Flavor,
     /// The server under test
@@ -38,10 +38,10 @@ struct Arguments {
     /// How often a kind of command is chosen, such as `watch=0` or `alarm=5`
     #[arg(long = "weight", value_name = "KIND=N")]
     weights: Vec<String>,
-    /// Run the commands of this transcript instead
+    /// Run the commands of this transcript instead of random programs
     #[arg(long, value_name = "FILE")]
     replay: Option<PathBuf>,
-    /// Where the transcript of a difference goes
+    /// Where to write the transcript if a difference is found
     #[arg(long, default_value = "difference.txt", value_name = "FILE")]
     output: PathBuf,
 }

@@ -29,12 +29,12 @@ const POLL: Duration = Duration::from_millis(100);
 #[derive(Parser)]
 #[command(about = "Records a database of a real Go kine, and its answers before it was killed")]
 struct Arguments {
-    /// The name of the files: the version of the kine in K0S_TEST_BIN_DIR
+    /// The version of the kine in K0S_TEST_BIN_DIR. The output files are named after it
     version: String,
     /// Number of revisions that kine keeps [default: 1000, as in kine]
     #[arg(long, value_name = "REVISIONS")]
     retain: Option<u32>,
-    /// Where history.txt is and the files go
+    /// Directory that contains history.txt and receives the output files
     #[arg(long, default_value = "conformance/go-kine", value_name = "DIR")]
     directory: PathBuf,
 }
@@ -62,7 +62,7 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Runs one line of the history. Returns the answer if the line begins with `try` or `then`, whose commands may fail.
+/// Runs one line of `history.txt`. Returns the answer if the line begins with `try` or `then`, whose commands may fail.
 async fn step(line: &str, tried: &str, server: &mut Server, session: &mut Session) -> Result<Option<String>> {
     let (verb, rest) = line.split_once(' ').context("a word is missing")?;
     match verb {

@@ -14,7 +14,7 @@ use conformance::soak::{self, Config, Length, Storage};
 struct Arguments {
     #[arg(long, value_enum, default_value = "raft")]
     storage: Storage,
-    /// 1, or 3 with raft or etcd
+    /// Number of members: 1, or 3 with raft or etcd
     #[arg(long, default_value_t = 1)]
     members: usize,
     /// Seed of the steps and the data [default: a random one]
@@ -23,7 +23,7 @@ struct Arguments {
     /// Time after which no step begins, such as 90s, 10m or 1h
     #[arg(long, default_value = "10m", value_parser = duration)]
     duration: Duration,
-    /// Run this many rounds instead; the first has every kind of step
+    /// Run this many rounds instead of a fixed time. The first round has every kind of step
     #[arg(long, conflicts_with = "duration")]
     rounds: Option<u64>,
     /// Number of keys of the full store

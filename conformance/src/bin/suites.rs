@@ -1,4 +1,5 @@
-//! Runs upstream's test suites on our server or on a real etcd, and prints their results; exits with status 1 unless these are as expected.
+//! Runs upstream's test suites on our server or on a real etcd, and prints their results. Exits with status 1
+//! unless the results are as expected.
 //!
 //! Called by `cargo xtask suites`, which builds them: `cargo xtask suites --server etcd lease.test --run TestLeaseRevoke`.
 
@@ -14,10 +15,10 @@ use conformance::suite::{Bench, MEMBERS_DEFAULT, SUITES, Suite};
 struct Arguments {
     #[arg(long, value_enum, default_value = "kine")]
     server: Server,
-    /// Only tests whose name matches this
+    /// Run only the tests whose name matches this pattern
     #[arg(long, value_name = "PATTERN")]
     run: Option<String>,
-    /// Members of the largest clusters that tests may start
+    /// Maximum number of members in a cluster that a test starts
     #[arg(long, value_name = "N", default_value_t = MEMBERS_DEFAULT)]
     members: usize,
     /// Names of test binaries [default: all]

@@ -1,4 +1,4 @@
-//! Random requests on few keys.
+//! Generates random requests that use only a few keys.
 
 use bytes::Bytes;
 use proto::etcdserverpb::compare::TargetUnion;
@@ -142,7 +142,7 @@ impl Random {
 
     pub fn delete(&mut self) -> DeleteRangeRequest {
         let (key, mut range_end) = self.keys();
-        // If all keys were deleted too often, there would be little data on which the servers could differ.
+        // Rarely delete all keys. Otherwise there would be little data on which the servers could differ.
         if range_end == b"\0"[..] && self.chance(3, 4) {
             range_end = Bytes::new();
         }

@@ -1,4 +1,4 @@
-//! Ranges, puts, deletes and transactions as text.
+//! Parses the text form of ranges, puts, deletes and transactions.
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest,
 use super::words::Words;
 use crate::{literal, symbol};
 
-/// `KEY`, `KEY END`, `prefix KEY`, `from KEY` or `all`, as key and range end.
+/// Parses `KEY`, `KEY END`, `prefix KEY`, `from KEY` or `all`, and returns the key and the range end.
 pub fn keys(words: &mut Words) -> Result<(Bytes, Bytes)> {
     let zero = Bytes::from_static(b"\0");
     if words.take_if("all") {

@@ -89,7 +89,7 @@ impl Words {
         }
     }
 
-    /// The next word when it has the form `name=value`.
+    /// Returns the next word as a name and a value, if it has the form `name=value`.
     pub fn option(&mut self) -> Option<(String, String)> {
         let (name, value) = self.peek()?.split_once('=')?;
         let named = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
@@ -135,7 +135,7 @@ impl Words {
         word.parse().with_context(|| format!("{what}: {word:?} is no number"))
     }
 
-    /// A number that may be a symbol.
+    /// Parses a number, or a symbol such as `head`.
     ///
     /// # Errors
     /// When the next word is neither a number nor a symbol.

@@ -14,7 +14,7 @@ impl Session {
             None => number,
             Some(Symbol::Head(offset)) => self.head + offset,
             Some(Symbol::Known) => self.known.get(key).copied().unwrap_or(0),
-            // A lease that was never granted has no id; 1 stands for any lease that does not exist.
+            // A lease that was never granted has no id, so send 1, which stands for a lease that does not exist.
             Some(Symbol::Lease(n)) => {
                 n.checked_sub(1).and_then(|n| self.names.leases.get(n)).copied().unwrap_or(1)
             }

@@ -19,7 +19,7 @@ pub struct Names {
 static GRANTED: LazyLock<Regex> =
     LazyLock::new(|| pattern(r#"lease (?<hexadecimal>[0-9a-f]+) granted|"ID" ?: ?(?<decimal>\d+)"#));
 
-/// Locks and elections make a lease and a key that ends in its id.
+/// Matches a lease id at the end of a key. Locks and elections create a lease, and a key that ends in the lease's id.
 static KEY_OF_LEASE: LazyLock<Regex> = LazyLock::new(|| pattern(r"/(?<hexadecimal>[0-9a-f]{14,16})\b"));
 
 struct Rule {
@@ -29,7 +29,7 @@ struct Rule {
 
 static RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| {
     [
-        // Raft's term and log: etcd has elected itself and written more than the clients' commands.
+        // Raft's term and log index, which differ because etcd has elected itself and has logged more than the clients' commands.
         (r#"("raft_?term" ?: ?)\d+"#, "${1}TERM"),
         (r#"("raft_?(?:applied_?)?index" ?: ?)\d+"#, "${1}INDEX"),
         // Size of the database file, and of the part in use: bbolt's pages differ from ours.
@@ -44,7 +44,7 @@ static RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| {
         (r"(memberID:MEMBER)  (alarm:)", "${1} ${2}"),
         // etcdctl pads ids to 16 digits with spaces.
         (r"(Member|cluster) +(MEMBER|CLUSTER)\b", "${1} ${2}"),
-        // `endpoint status` on one line: size, in use, not in use; term and indices.
+        // The one-line output of `endpoint status`: the total, used and unused size, the term and the log indices.
         (
             r"(?m)^((?:http://)?ENDPOINT, MEMBER, [^,]+, [^,]+), [^,]+, [^,]+, \d+%(, [^,]+, \w+, \w+), \d+, \d+, \d+,",
             "${1}, SIZE, SIZE, %${2}, TERM, INDEX, INDEX,",
@@ -53,7 +53,7 @@ static RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| {
         (r#"(?i)(took(?: ?=|" ?:)? ?"?)[\d.]+(?:ns|µs|ms|s)"#, "${1}TIME"),
         // Seconds that a lease has left.
         (r#"(?i)(remaining\(|"ttl" ?: ?)\d+"#, "${1}LEFT"),
-        // The memory of the server, as `check datascale` finds it.
+        // The server's memory usage, as `check datascale` reports it.
         (r"(memory used : )[\d.]+ MB", "${1}MEMORY"),
         // etcdctl's logs: timestamps, pointers, and the local address of the connection.
         (r#""ts":"[^"]*""#, r#""ts":"WHEN""#),
@@ -66,7 +66,7 @@ static RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| {
     .collect()
 });
 
-/// Table columns whose values are hidden, for the same reasons as in [`RULES`].
+/// Table columns whose values are hidden, because they differ between two correct servers (see [`RULES`]).
 const HIDDEN_COLUMNS: [&str; 8] = [
     "DB SIZE",
     "IN USE",
@@ -138,7 +138,7 @@ impl Names {
     }
 }
 
-/// Replaces `known` where it is not a part of a longer word.
+/// Replaces `known` by `name`, except where it is part of a longer word.
 fn replace_whole(text: &str, known: &str, name: &str) -> String {
     let mut replaced = String::with_capacity(text.len());
     let mut rest = text;

@@ -29,7 +29,7 @@ pub enum Action {
         words: Vec<String>,
         succeeds: bool,
     },
-    /// Repeats the command until it prints that many lines.
+    /// Repeats the command until it prints the given number of lines.
     Until {
         lines: usize,
         words: Vec<String>,
@@ -53,7 +53,7 @@ pub enum Action {
     Finish {
         name: String,
     },
-    /// Waits until the server has that many watchers.
+    /// Waits until the server has the given number of watchers.
     Watchers(usize),
 }
 

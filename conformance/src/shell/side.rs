@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::normal::Names;
 
-/// Longer than any of etcdctl's own timeouts.
+/// Time limit for a command. It is longer than any of etcdctl's own timeouts.
 const DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
 
@@ -107,7 +107,7 @@ impl Side {
     }
 
     /// # Errors
-    /// When the command never prints that many lines.
+    /// When the command never prints the given number of lines.
     pub async fn until(&mut self, lines: usize, words: &[String]) -> Result<Outcome> {
         let deadline = Instant::now() + DEADLINE;
         loop {
@@ -140,7 +140,7 @@ impl Side {
         stdin.write_all(format!("{line}\n").as_bytes()).await.context("its input")
     }
 
-    /// Waits until a process in the background has printed that many lines.
+    /// Waits until a process in the background has printed `count` lines.
     ///
     /// # Errors
     /// When the process does not print them in time.
@@ -180,7 +180,7 @@ impl Side {
         self.outcome(status, &printed)
     }
 
-    /// Waits until the server has that many watchers: etcdctl does not say when its watch is registered.
+    /// Waits until the server has `count` watchers, because etcdctl does not say when its watch is registered.
     ///
     /// # Errors
     /// When the server does not reach that number in time.
@@ -221,7 +221,7 @@ impl Side {
         // SAFETY: only async-signal-safe calls happen between fork and exec.
         unsafe {
             command.pre_exec(|| {
-                // Tests that a shell started in the background ignore these signals, and so would their children.
+                // If a shell has started the tests in the background, they ignore these signals, and their children would inherit that.
                 libc::signal(libc::SIGINT, libc::SIG_DFL);
                 libc::signal(libc::SIGQUIT, libc::SIG_DFL);
                 Ok(())

@@ -22,14 +22,14 @@ use super::compare::revision_of;
 use super::storage::{Files, Storage};
 use super::write::kv;
 
-/// Time for the answer to any request, a defragmentation of gigabytes on a busy machine included.
+/// Time limit for the answer to any request, including a defragmentation of gigabytes on a busy machine.
 pub const ANSWER_MAX: Duration = Duration::from_secs(180);
 /// Time limit from exec to the first answered read. A start may have to read all rows or fetch the leader's snapshot.
 const START_MAX: Duration = Duration::from_secs(600);
 const STOP_MAX: Duration = Duration::from_secs(120);
 /// Time for one attempt to reach a starting server.
 const PROBE_MAX: Duration = Duration::from_secs(5);
-/// Time for a failing server to finish its log and end.
+/// Time that a failing server gets to finish writing its log and to exit.
 const ENDING_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
 const LOG_LINES_SHOWN: usize = 12;
@@ -82,7 +82,7 @@ impl Cluster {
         Ok(stopped)
     }
 
-    /// SIGKILL; the process is gone on return.
+    /// Sends SIGKILL, and returns when the process is gone.
     pub fn kill(&mut self, member: usize) -> Result<()> {
         self.check_alive()?;
         self.members[member] = None;
@@ -97,7 +97,7 @@ impl Cluster {
         let deadline = Instant::now() + STOP_MAX;
         loop {
             if let Some(status) = process.child.try_wait()? {
-                // etcd ends by raising the signal again.
+                // After its shutdown, etcd exits by sending SIGTERM to itself again.
                 let is_proper = status.success() || status.signal() == Some(libc::SIGTERM);
                 ensure!(is_proper, "member {member} ended with {status} after SIGTERM");
                 return Ok(());
@@ -126,7 +126,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends all servers after a failure, keeps their files, and returns a description with the ends of their logs.
+    /// Stops all servers after a failure, and keeps their files. Returns a description that includes the last lines of their logs.
     pub async fn keep(&mut self) -> String {
         sleep(ENDING_MAX).await;
         let mut lines: Vec<String> = self.check_alive().err().iter().map(ToString::to_string).collect();
@@ -159,8 +159,8 @@ impl Cluster {
         Ok(reply.map(Response::into_inner))
     }
 
-    /// True for an error that leaves the outcome unknown and is not a bug: a group may elect a leader at any time, and etcd
-    /// times a request out after some seconds. For a single server of ours, no error is excused.
+    /// True for an error that leaves the outcome of a request unknown, but is not a bug: a raft group may elect a leader at any time,
+    /// and etcd times a request out after some seconds. If our server runs as a single member, this is false for every error.
     pub fn excuses(&mut self, status: &Status) -> bool {
         let may_fail = self.members.len() > 1 || self.files.storage == Storage::Etcd;
         let is_excused = may_fail && status.code() == Code::Unavailable;
@@ -190,8 +190,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a change that fails with the code `done` if it has already been made. Returns `None` if an earlier attempt made the
-    /// change but got no reply.
+    /// Sends a change that the server refuses with the code `done` if the change was already made. Returns `None` if an earlier
+    /// attempt made the change but got no reply.
     pub async fn change<T>(
         &mut self,
         member: usize,
@@ -213,13 +213,13 @@ impl Cluster {
         self.ask(member, async |channel| kv(channel).range(request.clone()).await).await
     }
 
-    /// The store's revision, by a linearizable read: the member has applied all acknowledged writes on return.
+    /// Returns the store's revision. This is a linearizable read, so afterwards the member has applied all acknowledged writes.
     pub async fn revision(&mut self, member: usize) -> Result<i64> {
         let request = RangeRequest { key: ABSENT_KEY.into(), ..RangeRequest::default() };
         Ok(revision_of(self.range(member, &request).await??.header))
     }
 
-    /// Sends a write that changes nothing through every member, so that no earlier write is still on its way. Returns the store's revision.
+    /// Sends a no-op write through every member, so that no earlier write is still in flight afterwards. Returns the store's revision.
     pub async fn settle(&mut self) -> Result<i64> {
         let request = DeleteRangeRequest { key: ABSENT_KEY.into(), ..DeleteRangeRequest::default() };
         let mut revision = 0;
@@ -261,7 +261,7 @@ impl Cluster {
     }
 }
 
-/// A connection on which the server has answered a linearizable read.
+/// Connects to the server, and returns the connection once the server has answered a linearizable read on it.
 async fn probe(address: &str) -> Result<Channel> {
     let channel = connect(&format!("http://{address}")).await?;
     kv(channel.clone()).range(RangeRequest { key: ABSENT_KEY.into(), ..RangeRequest::default() }).await?;

@@ -28,7 +28,7 @@ pub struct Sent {
 }
 
 impl Soak {
-    /// Puts new values in the order given, many in a transaction.
+    /// Puts new values for the keys in the given order, with many puts in each transaction.
     pub(super) async fn put_all(&mut self, keys: impl IntoIterator<Item = Key>, lease: i64) -> Result<()> {
         for write in self.puts(keys, lease) {
             self.commit(write).await?;
@@ -79,8 +79,8 @@ impl Soak {
         bail!("member {member} was unavailable for a write {ATTEMPTS_MAX} times")
     }
 
-    /// Updates the model to match the store after writes to different keys, some of which got no reply. Returns the number of
-    /// writes that the store does not have.
+    /// Updates the model to match the store after writes to different keys, when some of these writes got no reply. Returns the
+    /// number of writes that were not stored.
     pub(super) async fn resolve(&mut self, mut sent: Vec<Sent>) -> Result<usize> {
         let revision = self.cluster.settle().await?;
         ensure!(revision >= self.model.revision, "the store has gone back to revision {revision}");
@@ -115,7 +115,7 @@ impl Soak {
         Ok(())
     }
 
-    /// True if the store made this change at this revision, which is the one after the model's.
+    /// True if the store made the change `witness` at `revision`, which is the next revision after the model's.
     async fn shows(&mut self, witness: Option<Witness>, revision: i64) -> Result<bool> {
         let Some(witness @ (Witness::Put(key) | Witness::Deleted(key))) = witness else { return Ok(false) };
         let request = RangeRequest { key: self.data.name(key), revision, ..RangeRequest::default() };

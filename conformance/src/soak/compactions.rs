@@ -13,10 +13,10 @@ use super::{Count, Soak};
 
 impl Soak {
     pub(super) async fn compact(&mut self, distance: Distance, mode: Mode) -> Result<()> {
-        // Flushing the watchers writes a new revision, so they are closed instead before a compaction at the newest revision.
+        // Flushing the watchers would write a new revision. So before a compaction at the newest revision, close the watchers instead.
         if let Distance::None = distance {
             self.close_watchers().await?;
-            // If the last change is a deletion, no live key has the store's revision as its mod revision.
+            // End with a deletion, so that no live key has the store's revision as its mod revision.
             let span = self.random.run(self.data.all(), 50);
             self.commit(Write::of(vec![Operation::Delete(span)])).await?;
         } else {

@@ -1,4 +1,5 @@
-//! Comparison of replies with those of the model, field by field. A message shows the first difference, with values as length and checksum.
+//! Compares replies with the model's replies, field by field. An error message shows the first difference, and gives values as
+//! their length and checksum.
 
 use anyhow::{Context, Result, bail, ensure};
 use proto::etcdserverpb::response_op::Response as Reply;
@@ -8,7 +9,7 @@ use tonic::{Code, Status};
 
 pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 pub const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
-/// The number of a key ends after this many bytes of its name; random bytes follow.
+/// Length of the first part of a key's name, which ends with the key's number. Only random bytes follow.
 const NAME_BYTES_SHOWN: usize = 26;
 
 pub fn revision_of(header: Option<ResponseHeader>) -> i64 {

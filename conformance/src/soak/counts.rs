@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Names that end in `Max` are the largest number seen; all others are sums.
+/// A count whose name ends in `Max` is the largest number seen. All other counts are sums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Count {
     Rounds,
@@ -32,7 +32,7 @@ pub enum Count {
     FollowerKills,
     /// Writes that a kill left without a reply.
     UnansweredWrites,
-    /// Writes without a reply that the store turned out to have, and (next variant) not to have.
+    /// Writes without a reply that turned out to be stored. The next variant counts those that turned out not to be stored.
     UnknownWritesStored,
     UnknownWritesDropped,
     UnavailableReplies,

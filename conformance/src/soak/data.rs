@@ -1,4 +1,4 @@
-//! Keys and values of a soak test, which the model knows by number only.
+//! Keys and values of a soak test. The model identifies them only by their numbers.
 //!
 //! Invariant: key names sort in the order of their numbers, so a range of keys is a range of numbers. A value is a slice of one
 //! block of random bytes, so making a value copies nothing, and comparing it is one `memcmp`.
@@ -14,7 +14,7 @@ use super::random::Random;
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Number of different values of one length.
 const VALUE_SEEDS: usize = 4 << 20;
-/// Keys that share a directory in their names.
+/// Number of keys whose names share a directory.
 const DIRECTORY_KEYS: usize = 3000;
 
 /// Number of a key.
@@ -53,7 +53,7 @@ impl Data {
             let tail_bytes = random.within(0..tail_bytes_max);
             Bytes::from([stem(key).as_bytes(), &block[random.run(0..VALUE_SEEDS, tail_bytes)]].concat())
         };
-        // There are more names than keys, so that even a full store has gaps.
+        // There are more names than keys in a full store, so that some names are always unused.
         let names = (0..config.keys + config.keys / 4).map(name).collect();
         Self { names, block: block.into(), value_bytes_mean: (config.bytes / config.keys as u64) as usize }
     }
@@ -79,7 +79,7 @@ impl Data {
         self.block.slice(value.seed as usize..(value.seed + value.length) as usize)
     }
 
-    /// A value of the usual mix: some are empty, and a few large ones hold about a third of all bytes.
+    /// Returns a random value. Some values are empty, and a few large values hold about a third of all bytes.
     pub fn value(&self, random: &mut Random) -> Value {
         let length = if random.one_in(32) {
             0

@@ -20,7 +20,7 @@ use super::plan::{Mode, Role};
 use super::write::{NO_LEASE, Operation, Write, send};
 use super::{Count, Soak};
 
-/// Writes that are under way together when a server is killed.
+/// Number of writes that are in flight together when a server is killed.
 const WRITES_IN_FLIGHT: usize = 12;
 const KILL_DELAY_MILLISECONDS_MAX: usize = 16;
 /// Maximum number of kills in one step. The step ends at the first kill that leaves a write without a reply.
@@ -110,7 +110,7 @@ impl Soak {
         write
     }
 
-    /// Starts a member without the image of its index, so that it reads all rows.
+    /// Starts a member without the saved copy (image) of its index, so that it has to read all rows.
     pub(super) async fn lose_image(&mut self) -> Result<()> {
         let member = self.any_member();
         // A clean stop writes an image of the index. After a kill there may be no image.
@@ -138,7 +138,7 @@ impl Soak {
                 let value = Value::of_length(VALUE_BYTES_MAX, &mut self.random);
                 self.commit(Write::of(vec![Operation::Put { key, value, lease: NO_LEASE }])).await?;
             }
-            // Only the snapshot can tell the member of the deletions that this compaction removes.
+            // The member can learn of the deletions that this compaction removes only from the leader's snapshot.
             self.compact_at(self.model.revision - 2, Mode::Physical).await?;
             self.transact().await?;
             self.recover(Vec::new()).await?;
@@ -195,7 +195,7 @@ impl Soak {
     }
 
     async fn save_snapshot(&mut self, member: usize, path: &Path) -> Result<()> {
-        // A snapshot is not linearizable by itself.
+        // A snapshot request is not linearizable, so make the member catch up with a linearizable read first.
         self.cluster.revision(member).await?;
         let open = async |channel| MaintenanceClient::new(channel).snapshot(SnapshotRequest {}).await;
         let mut stream = self.cluster.ask(member, open).await??;

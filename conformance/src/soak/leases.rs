@@ -29,9 +29,10 @@ const EXPIRY_MAX: Duration = Duration::from_secs(120);
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 /// Tolerance for a database server, which times leases by a different clock than the test does.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
-/// How long a server is suspended, and how long it then runs. The running time is shorter than the lease's time to live.
+/// How long a server is suspended, and how long it then runs before the next suspension. The running time is shorter than the
+/// lease's time to live.
 const STALL: [Duration; 2] = [Duration::from_millis(2200), Duration::from_millis(1200)];
-/// After this many stalls, the server has run for over twice the lease's time to live plus its grace period.
+/// After this many suspensions (stalls), the server has run for more than twice the lease's time to live plus its grace period.
 const STALLS_MAX: usize = 8;
 const LASTING_LEASES_MAX: usize = 8;
 
@@ -68,7 +69,7 @@ impl Soak {
         same("the revision of a revocation", revision_of(reply.header), self.model.revision)
     }
 
-    /// Attaches keys to short leases, and writes on until they have expired. Sometimes a server is killed in between.
+    /// Attaches keys to short leases, and keeps writing until the leases have expired. Sometimes a server is killed meanwhile.
     pub(super) async fn expire_leases(&mut self) -> Result<()> {
         let restarts = self.random.one_in(3);
         let expired_before = self.counts.of(Count::KeysExpired);
@@ -93,8 +94,8 @@ impl Soak {
         if restarts { self.compare_all(member).await } else { self.compare_leases(member).await }
     }
 
-    /// Checks that a lease expires despite repeated stalls. The stalls may extend the lease by their own length and one grace
-    /// period, but no more.
+    /// Checks that a lease expires although the server is suspended repeatedly. These stalls may extend the lease by their own length
+    /// and one grace period, but no more.
     pub(super) async fn expire_lease_through_stalls(&mut self) -> Result<()> {
         self.attach_to_short_lease(SHORT_TTL_SECONDS).await?;
         for _ in 0..STALLS_MAX {
@@ -135,7 +136,7 @@ impl Soak {
             sleep(WRITE_PAUSE).await;
         }
         self.resolve(Vec::new()).await?;
-        // The expiry of a lease without keys takes no revision.
+        // The expiry of a lease without keys creates no new revision.
         while let Some(Expiring { id, .. }) = self.expiring.first() {
             ensure!(self.model.leases[id].keys.is_empty(), "lease {id} is gone, but its keys are not");
             self.note_expiry(0)?;
@@ -194,13 +195,13 @@ impl Soak {
     }
 
     async fn listed_leases(&mut self, member: usize) -> Result<BTreeSet<i64>> {
-        // The list is not linearizable by itself.
+        // The list of leases is not linearizable, so make the member catch up with a linearizable read first.
         self.cluster.revision(member).await?;
         let list = async |channel| LeaseClient::new(channel).lease_leases(LeaseLeasesRequest {}).await;
         Ok(self.cluster.ask(member, list).await??.leases.iter().map(|lease| lease.id).collect())
     }
 
-    /// Returns neighbouring keys, or every second or third key of a longer run.
+    /// Returns adjacent keys, or every second or third key of a longer range.
     fn keys_for_lease(&mut self, most: usize) -> Vec<Key> {
         let (stride, length) = (self.random.within(1..4), self.random.within(most / 2..most));
         self.random.run(self.data.all(), length * stride).step_by(stride).collect()

@@ -1,4 +1,5 @@
-//! A second process writes to the same database as the first. Its link has high latency, then low bandwidth, and then dies.
+//! Tests a second process that writes to the same database as the first. Its network link to the database first has high latency,
+//! then low bandwidth, and then dies.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::cluster::ANSWER_MAX;
 use super::commit::Sent;
 use super::write::send;
 
-/// Writes of each process under each condition.
+/// Number of writes that each process makes under each condition of the link.
 const WRITES: usize = 6;
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 

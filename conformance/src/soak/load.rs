@@ -1,4 +1,5 @@
-//! Steps that write and delete keys. They work on runs of neighbours, because uniform choices never fill or empty a branch of an index.
+//! Steps that write and delete keys. They work on runs of adjacent keys, because uniformly random keys would never fill or empty
+//! a branch of an index.
 
 use anyhow::Result;
 
@@ -10,17 +11,17 @@ use super::{Count, Soak};
 const HOT_KEYS: usize = 5;
 /// Minimum length of a long run. It exceeds the number of keys in one full branch of our index.
 const RUN_KEYS_MIN: usize = 1600;
-/// Neighbours that one mixed transaction works on.
+/// Number of adjacent keys that one mixed transaction works on.
 const TRANSACTION_KEYS: usize = 40;
 
 impl Soak {
-    /// Creates missing keys from a random position on, until the store is full or has grown by one step's share.
+    /// Creates missing keys, starting at a random position, until the store is full or has grown by the amount allowed for one step.
     pub(super) async fn grow(&mut self) -> Result<()> {
         let missing = self.config.keys.saturating_sub(self.model.keys);
         let all = self.data.all();
         let start = self.random.within(all.clone());
         let absent = (start..all.end).chain(0..start).filter(|key| self.model.latest(*key).is_none());
-        // Even in a small store, one growth step must make up for the deletion of a run.
+        // Even in a small store, one growth step must create enough keys to make up for the deletion of a long run of keys.
         let share = self.config.keys.div_ceil(GROWTHS_TO_FULL).max(2 * RUN_KEYS_MIN);
         let keys = absent.take(missing.min(share)).collect();
         let keys = self.in_any_order(keys);
@@ -57,7 +58,7 @@ impl Soak {
         self.data.all().len() / HOT_KEYS * number + 7
     }
 
-    /// Guarded transactions of puts, deletions and reads. Every third guard is stale.
+    /// Sends conditional transactions of puts, deletions and reads. The condition (guard) of every third transaction is false.
     pub(super) async fn transact(&mut self) -> Result<()> {
         for number in 0..(self.config.keys / 200).min(500) {
             let span = self.random.run(self.data.all(), TRANSACTION_KEYS);
@@ -103,7 +104,7 @@ impl Soak {
         self.delete(*first..last + 1).await
     }
 
-    /// Deletes all keys but a few. The kept keys are usually the last ones, and sometimes at another position.
+    /// Deletes all keys but a few. Usually the last keys are kept, and sometimes keys at another position.
     pub(super) async fn delete_nearly_all(&mut self) -> Result<()> {
         let existing = self.model.range(self.data.all(), self.model.revision);
         let few = self.random.scaled(50).min(existing.len());
@@ -134,7 +135,7 @@ impl Soak {
         Ok(())
     }
 
-    /// Thousands of existing neighbours in their order, or all keys if there are fewer.
+    /// Returns thousands of adjacent existing keys in their order, or all keys if the store has fewer.
     pub(super) fn long_run(&mut self) -> Vec<Key> {
         let existing = self.model.range(self.data.all(), self.model.revision);
         let spread =

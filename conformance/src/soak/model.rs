@@ -40,7 +40,7 @@ pub struct Lease {
     pub keys: BTreeSet<Key>,
 }
 
-/// The first change that a write makes, by which it can be recognized in a store.
+/// The first change that a write makes. It shows whether a store has applied the write.
 #[derive(Clone, Copy)]
 pub enum Witness {
     Put(Key),
@@ -165,7 +165,7 @@ impl Model {
         TxnResponse { header: None, succeeded, responses }
     }
 
-    /// Ends a lease, deletes its keys in their order, and returns their number.
+    /// Revokes a lease, deletes its keys in key order, and returns the number of these keys.
     pub fn revoke(&mut self, lease: i64) -> usize {
         let keys = self.leases.remove(&lease).expect("only leases of the model are revoked").keys;
         keys.iter().for_each(|key| self.record(*key, Row::default()));

@@ -28,7 +28,7 @@ pub enum Step {
     Stalls,
 }
 
-/// Distance of a compaction from the newest revision.
+/// How far behind the newest revision a compaction is.
 #[derive(Clone, Copy, Debug)]
 pub enum Distance {
     None,
@@ -70,7 +70,7 @@ pub fn round(round: u64, config: &Config, random: &mut Random) -> Vec<Step> {
         (Step::Kill, 1),
         (Step::KillWriting(Role::Leader), 1),
         (Step::LoseImage, usize::from(config.storage.has_image())),
-        // A restore rebuilds all files, so it is rare enough to let a store age for several rounds.
+        // A restore rebuilds all files. Make restores rare, so that a store's files can age for several rounds.
         (Step::Restore, usize::from(round == 0 || random.one_in(4))),
     ];
     if config.members > 1 {
@@ -101,7 +101,8 @@ pub fn round(round: u64, config: &Config, random: &mut Random) -> Vec<Step> {
         steps.push(random.pick(&[Step::Terminate, Step::Kill, Step::Defragment]));
         steps.extend([Step::Grow, Step::Grow]);
     }
-    // Not for a group: there a stall causes an election, and the new leader gives each lease its full time to live again.
+    // Skip this step for a raft group: there, suspending a member causes an election, and the new leader gives each
+    // lease its full time to live again.
     steps.extend((config.members == 1 && round.is_multiple_of(CYCLE_ROUNDS)).then_some(Step::Stalls));
     steps.extend(
         matches!(config.storage, super::Storage::Postgres | super::Storage::Mysql).then_some(Step::BadLinks),

@@ -1,4 +1,5 @@
-//! Random numbers of the soak test (SplitMix64). They are fast even in debug builds, and the same for a seed in every release.
+//! The random number generator of the soak test (SplitMix64). It is fast even in debug builds, and a seed gives
+//! the same numbers in every release.
 
 use std::ops::Range;
 

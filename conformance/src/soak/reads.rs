@@ -13,7 +13,7 @@ use super::{Count, Soak};
 const SAMPLED_GETS: usize = 12;
 /// Maximum number of keys in a list after each step.
 const SAMPLED_KEYS_MAX: usize = 4000;
-/// A list has at most about `PAGES_MAX` pages, unless this limit on the keys of a page requires more.
+/// Maximum number of keys in a page. A list has at most about `PAGES_MAX` pages, unless this limit makes more pages necessary.
 const PAGE_KEYS_MAX: usize = 5000;
 const PAGES_MAX: usize = 30;
 
@@ -116,7 +116,7 @@ impl Soak {
         (change.key, self.random.pick(&revisions).max(self.model.oldest()))
     }
 
-    /// A span with this key, and at most `reach` more on each side.
+    /// Returns a range that contains this key, and at most `reach` further keys on each side.
     pub(super) fn span_around(&mut self, key: Key, reach: usize) -> Span {
         let start = key.saturating_sub(self.random.scaled(reach));
         start..self.data.all().end.min(key + 1 + self.random.scaled(reach))
@@ -132,7 +132,7 @@ impl Soak {
     fn request(&mut self, span: &Span, revision: i64) -> RangeRequest {
         let (mut key, mut range_end) = self.data.bounds(span);
         if *span == self.data.all() {
-            // The whole key space, so that a key which was never written is found too.
+            // Read the whole key space, so that the read also finds a key that was never written.
             (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
         }
         let revision = if revision == self.model.revision && self.random.one_in(2) { 0 } else { revision };

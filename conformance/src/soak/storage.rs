@@ -17,7 +17,7 @@ use testkit::ports::free_port;
 use testkit::server::{kine_path, upstream_path};
 use tokio::time::timeout;
 
-/// More than any run needs: a history without compactions is several times as large as the data.
+/// This quota is more than any run needs. A history without compactions is several times as large as the data.
 pub const QUOTA_BYTES: u64 = 64 << 30;
 const RESTORE_MAX: Duration = Duration::from_secs(900);
 
@@ -55,7 +55,7 @@ pub struct Files {
     pub database: Option<Database>,
     /// Number of restores so far. Each restore creates a new database or a new cluster.
     generation: usize,
-    /// Ports for clients, and URLs for peers, by member.
+    /// The client port and the peer URL of each member.
     ports: Vec<u16>,
     peers: Vec<String>,
 }
@@ -110,13 +110,14 @@ impl Files {
             command.args(["--listen-address", &self.address(member)]);
         }
         if self.storage == Storage::Etcd {
-            // etcd measures its log in entries, and would keep gigabytes of these large ones in memory.
+            // etcd limits its raft log by the number of entries, and by default would keep gigabytes of this test's large entries in memory.
             command.args(["--snapshot-count=50", "--snapshot-catchup-entries=20", "--log-level=warn"]);
         }
         Ok(command)
     }
 
-    /// Restores all members from a snapshot. They must be stopped. A `bump` above 0 raises the revision and compacts.
+    /// Restores all members from a snapshot. The members must be stopped. If `bump` is above 0, the restore also
+    /// raises the revision and compacts.
     pub async fn restore(&mut self, snapshot: &Path, bump: i64) -> Result<()> {
         if let Some(database) = &self.database {
             let force = if database.engine() == Engine::Postgres { " WITH (FORCE)" } else { "" };

@@ -23,7 +23,8 @@ use super::{Count, Counts, Soak};
 
 /// Number of messages that are buffered during a step. When the queue is full, the watcher falls behind in the store.
 const QUEUED_MESSAGES_MAX: usize = 256;
-/// A watcher with prev_kv has at most this many keys on each side of its centre, because a deletion sends all their values at once.
+/// A watcher with prev_kv watches at most this many keys on each side of its central key, because a deletion sends the previous
+/// values of all these keys at once.
 const REACH_MAX: usize = 3000;
 /// Maximum number of events that a watch of the history replays, give or take one revision.
 const REPLAYED_EVENTS_MAX: usize = 20_000;
@@ -78,8 +79,8 @@ impl Soak {
         Ok(())
     }
 
-    /// Causes one more event for every long-lived watcher and waits for it. This shows that the store has brought the watcher up
-    /// to date, and that no surplus event was on its way.
+    /// Causes one more event for every long-lived watcher, and waits for that event. Its arrival shows that the watcher is up to
+    /// date, and that no unexpected event was still in flight.
     pub(super) async fn flush_watchers(&mut self) -> Result<()> {
         let mut keys: Vec<_> = self.watchers.iter().map(|watcher| watcher.interest.span.start).collect();
         keys.sort_unstable();

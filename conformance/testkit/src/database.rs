@@ -33,7 +33,7 @@ pub struct Database {
     engine: Engine,
     dir: PathBuf,
     port: u16,
-    /// `None` for a server that another process has started and shares.
+    /// The shell script that owns the server. `None` for a shared server that another process has started.
     script: Option<Mutex<Script>>,
 }
 
@@ -139,7 +139,7 @@ impl Database {
     /// Starts a server with more options on its command line, which are separated by spaces.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// The same as for [`Self::start`].
     pub fn start_with(engine: Engine, durable: Durable, options: &str) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("k0s-database-").tempdir().context("a directory")?.keep();
         let port = free_port()?;
@@ -157,7 +157,7 @@ impl Database {
         command.env("durable", if durable == Durable::Yes { "on" } else { "off" });
         command.env("flush", if durable == Durable::Yes { "1" } else { "0" });
         command.env("bin", engine.program("")?).env("options", options);
-        // No server runs as root.
+        // A database server must not run as root, so run it as the user `nobody`.
         if rustix::process::geteuid().is_root() {
             const NOBODY: u32 = 65534;
             std::os::unix::fs::chown(&dir, Some(NOBODY), Some(NOBODY)).context("the directory's owner")?;
@@ -221,7 +221,7 @@ impl Database {
         Some(Self { engine, dir: dir.into(), port: port.parse().ok()?, script: None })
     }
 
-    /// An endpoint of kine with a database that does not exist yet.
+    /// Returns an endpoint for kine that names a database which does not exist yet.
     pub fn endpoint(&self) -> String {
         // The name has no digits, so that a test can replace the port in the endpoint.
         let letters: String = (0..NAME_LETTERS).map(|_| rand::random_range('a'..='z')).collect();
@@ -258,7 +258,7 @@ impl Database {
         self.endpoint_as(if self.engine.is_postgres() { "postgres" } else { "tcp" }, database)
     }
 
-    /// The endpoint for a `USER` or `USER:PASSWORD`.
+    /// Returns the endpoint of `database` for a `login` of the form `USER` or `USER:PASSWORD`.
     pub fn endpoint_as(&self, login: &str, database: &str) -> String {
         match self.engine {
             Engine::Postgres | Engine::Postgres18 => {
@@ -335,7 +335,7 @@ impl Database {
         self.engine
     }
 
-    /// Directory of the server's data, socket, log and certificates, which are signed by `ca.pem`.
+    /// The directory with the server's data, socket, log and certificates. The certificates are signed by `ca.pem`.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -343,7 +343,7 @@ impl Database {
     /// Process id of the shell script that has started the server.
     ///
     /// # Panics
-    /// When another user of this value has panicked.
+    /// When another thread has panicked while it was using this value.
     pub fn pid(&self) -> u32 {
         self.script().child.id()
     }

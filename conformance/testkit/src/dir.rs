@@ -36,7 +36,7 @@ impl Drop for Dir {
     }
 }
 
-/// A path as an argument of a program.
+/// Converts a path to a string, for use as an argument of a program.
 pub fn text(path: &Path) -> &str {
     path.to_str().expect("paths of tests are UTF-8")
 }

@@ -22,7 +22,7 @@ const BYTES: u64 = 512 << 20;
 /// The ioctl `EXT4_IOC_SHUTDOWN`, and its flag for shutting down without flushing the journal.
 const SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
 const WITHOUT_JOURNAL: u32 = 2;
-/// Processes that were killed keep their files open for a moment.
+/// Time limit for the disk to become unused. Processes that were killed keep their files open for a moment.
 const IN_USE_MAX: Duration = Duration::from_secs(30);
 
 pub struct Disk {
@@ -54,9 +54,9 @@ impl Disk {
         Ok(Disk { image, at: at.to_owned() })
     }
 
-    /// Cuts the power: no further write reaches the disk, and unsynced data is lost. The processes in `users` are suspended
-    /// first, because Linux may report success for a sync whose data is lost. After a real power cut they could not act on
-    /// that report.
+    /// Cuts the power: no further write reaches the disk, and unsynced data is lost. The processes in `users` are suspended first,
+    /// because Linux may report success for a sync whose data is lost. After a real power cut, no process would be running to act on
+    /// such a false report.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -83,8 +83,8 @@ impl Disk {
     /// When a process still uses the disk, or it can't be mounted.
     pub fn restore_power(&self) -> Result<()> {
         self.unplug()?;
-        // A mount namespace that another test has created meanwhile keeps the shut-down file system alive. Mounting the same
-        // image would return that file system, so a copy is mounted.
+        // If another test has created a mount namespace meanwhile, that namespace keeps the shut-down file system alive. Mounting the
+        // same image file would return the shut-down file system again, so mount a copy of the image.
         let copy = self.image.with_extension("copy");
         run("cp", [OsStr::new("--sparse=always"), self.image.as_os_str(), copy.as_os_str()])?;
         std::fs::rename(&copy, &self.image).context("replace the disk's file")?;
@@ -130,7 +130,7 @@ pub fn fill(dir: &Path, left: u64) -> PathBuf {
     let path = dir.join("ballast");
     let file = File::options().create(true).append(true).open(&path).expect("a disk has space for a name");
     let free = || statvfs(dir).map(|space| space.f_bfree * space.f_frsize).expect("a mounted disk");
-    // The file system keeps some space for itself, so the last steps are small.
+    // The file system keeps some space for itself, so fill the last part in small steps.
     let mut step = free().saturating_sub(left);
     while step >= 4096 {
         let length = file.metadata().expect("an open file").len();

@@ -1,16 +1,17 @@
-//! Numbers of rounds and seeds: few and fixed in `make test`, all of them and a new seed in `make test-long`.
+//! Chooses how many rounds and seeds a test uses. `make test` uses a few fixed ones, and `make test-long` uses
+//! all of them and a new seed.
 
 /// `long` if `K0S_TEST_LONG` is set, otherwise `short`.
 pub fn choose<T>(short: T, long: T) -> T {
     if is_long() { long } else { short }
 }
 
-/// True if `K0S_TEST_LONG` is set: a test then also runs its further variants.
+/// True if `K0S_TEST_LONG` is set. Tests then also run their additional variants.
 pub fn is_long() -> bool {
     std::env::var_os("K0S_TEST_LONG").is_some()
 }
 
-/// The number in `K0S_TEST_SEED`, otherwise `default`. It is printed, so the output of a failed test has it.
+/// Returns the number in `K0S_TEST_SEED`, or else `default`. The seed is printed, so that the output of a failed test shows it.
 pub fn seed(default: u64) -> u64 {
     let given = std::env::var("K0S_TEST_SEED");
     let seed = given.map_or(default, |seed| seed.parse().expect("K0S_TEST_SEED is a number"));

@@ -148,7 +148,7 @@ impl Server {
         (hash["hash"].clone(), hash["compact_revision"].clone())
     }
 
-    /// Watches keys from a revision on. Returns etcdctl's output up to and including the line after the one that contains `last`.
+    /// Watches keys from a revision on. Returns etcdctl's output, which ends one line after the line that contains `last`.
     pub fn watch(&self, keys: &[&str], from: i64, last: &str) -> String {
         let mut watch = self.command(&[&["watch"], keys, &["--rev", &from.to_string()]].concat());
         let mut child = Process::spawn(watch.stdout(Stdio::piped())).expect("etcdctl runs");

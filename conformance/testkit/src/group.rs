@@ -26,14 +26,14 @@ use crate::programs::kine_named_etcd;
 use crate::server::connect;
 use crate::wait::{PATIENCE, until_async};
 
-/// Interval at which members compare their data: so short that no test has to wait for it.
+/// Interval at which members compare their data. It is so short that no test has to wait for a comparison.
 const COMPARED_EVERY: &str = "100ms";
 
 pub struct Group {
     pub members: Vec<Process>,
     /// Port for clients and port for peers of each member, started or not.
     pub ports: Vec<(u16, u16)>,
-    /// Scheme of the members' URLs for each other.
+    /// The scheme of the members' peer URLs.
     pub peer_scheme: &'static str,
     /// Additional flags for every member that is started from now on.
     pub flags: Vec<String>,
@@ -58,7 +58,7 @@ impl Group {
         Group { disk: None, dir: Dir::new(), ports, members: Vec::new(), peer_scheme: "http", flags }
     }
 
-    /// Starts the members of [`Self::new`], and waits until every one answers.
+    /// Starts the members that [`Self::new`] has allocated, and waits until each of them answers.
     pub async fn found(&mut self) {
         for member in 0..self.ports.len() {
             self.members.push(self.spawn(member, "new"));
@@ -91,7 +91,7 @@ impl Group {
         self.dir.path()
     }
 
-    /// Starts a member again that was killed or stopped. Does not wait for it.
+    /// Restarts a member that was killed or stopped. Does not wait until the member answers.
     pub fn start_again(&mut self, member: usize) {
         self.members[member] = self.spawn(member, "new");
     }
@@ -160,7 +160,7 @@ impl Group {
         let revision = self.status(0).await.header.unwrap().revision;
         let mut hashes = Vec::new();
         for member in 0..self.members.len() {
-            // A linearizable read waits until the member has everything.
+            // A linearizable read waits until the member has applied all writes.
             self.ready(member).await;
             let mut maintenance = MaintenanceClient::new(self.channel(member).await);
             hashes.push(maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner().hash);

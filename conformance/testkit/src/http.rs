@@ -38,7 +38,7 @@ pub fn ask(address: SocketAddr, head: &str, body: &str) -> Answer {
     exchange(&mut connect(address).expect("the server listens"), head, body)
 }
 
-/// [`ask`] on a connection that the caller has made.
+/// Like [`ask`], but on a connection that the caller has opened.
 pub fn exchange(stream: &mut (impl Read + Write), head: &str, body: &str) -> Answer {
     send(stream, head, body).expect("the server reads the request");
     receive(stream).unwrap_or_else(|error| panic!("{error:#}"))
@@ -92,7 +92,8 @@ fn head(method: &str, path: &str) -> String {
     format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\n")
 }
 
-/// Sends the request in a single write. A second write would fail if the server answers after the headers and closes.
+/// Sends the request in a single write. With two writes, the second would fail if the server answered right after the headers and
+/// closed the connection.
 fn send(stream: &mut impl Write, head: &str, body: &str) -> io::Result<()> {
     let request = format!("{head}Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes())

@@ -15,7 +15,7 @@ pub enum Condition {
     Far(Duration),
     /// Limits each connection to this many bytes a second.
     Narrow(u32),
-    /// Passes this many more bytes and then nothing, so that the link can die in the middle of a message.
+    /// Forwards this many more bytes and then nothing, so that the link can die in the middle of a message.
     Dying(usize),
 }
 

@@ -42,7 +42,7 @@ pub struct Cluster {
     bin_dir: PathBuf,
     /// The flag `--storage=…`, unless the configuration file sets the storage.
     storage: Option<&'static str>,
-    /// Put before every command, to run it as another user or in another namespace.
+    /// Words that are put before every command, to run it as another user or in another namespace.
     prefix: Vec<String>,
     environment: Vec<(String, String)>,
     pub has_konnectivity: bool,
@@ -50,11 +50,11 @@ pub struct Cluster {
     role: &'static str,
     /// Additional arguments of `k0s controller` or `k0s worker`.
     pub arguments: Vec<String>,
-    /// The host that every command runs on, if it is not this machine.
+    /// The isolated host on which every command runs, or `None` if commands run directly on this machine.
     host: Option<Host>,
-    /// The disk with the data directory, if it has its own.
+    /// The disk that holds the data directory, if the directory has a separate disk.
     disk: Option<Disk>,
-    /// Dropped last: after the host with its mounts, and after the disk.
+    /// This field is dropped last, after the host with its mounts and after the disk.
     dir: Dir,
 }
 
@@ -113,7 +113,7 @@ impl Cluster {
         self.start();
     }
 
-    /// A node on a host of its own, with the images of its pods.
+    /// Creates a node on its own isolated host, with the container images that its pods need.
     pub fn on_own_host(name: &str, network: Option<&Network>) -> Cluster {
         let mut cluster = Cluster::new();
         let images = cluster.data_dir().join("images");
@@ -239,7 +239,7 @@ impl Cluster {
         fs::read_to_string(self.dir().join(format!("log.{}", self.starts))).unwrap_or_default()
     }
 
-    /// `k0s` with these arguments and the flags that say which cluster is meant.
+    /// Returns a `k0s` command with these arguments, and with the flags that select this cluster.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = match self.prefix.split_first() {
             None => Command::new(&self.k0s),
@@ -263,7 +263,7 @@ impl Cluster {
             .arg("--bin-dir")
             .arg(&self.bin_dir)
             .args(&self.arguments)
-            // konnectivity-server's health port cannot be configured, and tests run in parallel.
+            // Disable konnectivity-server unless the test needs it: its health port cannot be configured, and tests run in parallel.
             .args((!self.has_konnectivity).then_some("--disable-components=konnectivity-server"))
             .args(arguments);
         command
@@ -313,7 +313,7 @@ impl Cluster {
         if self.host.is_none() {
             return started;
         }
-        // On a separate host, k0s is the child of the process that was started, which only waits for it.
+        // On an isolated host, the started process only waits for k0s, which is its child.
         let children = fs::read_to_string(format!("/proc/{started}/task/{started}/children")).unwrap();
         children.split_whitespace().next().expect("k0s runs").parse().unwrap()
     }
@@ -330,7 +330,7 @@ impl Cluster {
     /// Waits until k0s has ended, and returns its exit status and the time it took.
     pub fn wait_until_ended(&mut self) -> (ExitStatus, Duration) {
         let asked = Instant::now();
-        // The cluster keeps the process until it has ended, and kills it if the wait fails.
+        // Leave the process in `self` until it has exited, so that it is killed if the wait fails.
         let process = self.process.as_mut().expect("it was started");
         let status = until("k0s to end", || process.try_wait().unwrap());
         self.process = None;
@@ -361,7 +361,7 @@ impl Cluster {
         serde_json::from_str(&self.kubectl(&arguments)).unwrap()
     }
 
-    /// Pid, number of restarts and state of a component, by `k0s status components`.
+    /// Returns the pid, the number of restarts and the state of a component, as `k0s status components` reports them.
     pub fn component(&self, name: &str) -> Option<(u32, u64, String)> {
         let output = self.command(&["status", "components"]).output().unwrap();
         let document: Value = serde_saphyr::from_slice(&output.stdout).ok()?;

@@ -45,7 +45,7 @@ pub fn free_url() -> String {
 
 impl Claims {
     fn next(&mut self) -> Option<u16> {
-        // A long run that has claimed every block starts again with its first port.
+        // When a long run has claimed every block of ports, it reuses its ports from the first one on.
         if self.given == self.ports.len() && self.claim().is_none() {
             self.given = 0;
         }
@@ -55,7 +55,7 @@ impl Claims {
     }
 
     fn claim(&mut self) -> Option<()> {
-        // A random start avoids the ports of a test that has just exited, whose servers may still run for a moment.
+        // Start at a random block, to avoid the ports of a test that has just exited. Its servers may still run for a moment.
         let start = rand::random_range(0..BLOCKS);
         let (first, socket) = (0..BLOCKS).find_map(|offset| {
             let first = PORTS.start + (start + offset) % BLOCKS * BLOCK_PORTS;

@@ -37,7 +37,7 @@ fn has_running_thread(process: Pid) -> bool {
 pub struct Process(Child);
 
 impl Process {
-    /// Starts a command with the input and output that it was given.
+    /// Starts a command without changing its standard input and output.
     ///
     /// # Errors
     /// When the program can't be run.
@@ -58,7 +58,7 @@ impl Process {
         Process::spawn(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log))
     }
 
-    /// [`Self::logging_to`] for a test, which fails if the program does not start.
+    /// Like [`Self::logging_to`], but fails the test if the program does not start.
     pub fn start(command: &mut Command, log: &Path) -> Process {
         Process::logging_to(command, log).unwrap_or_else(|error| panic!("{error:#}"))
     }
@@ -124,8 +124,8 @@ pub fn memory_bytes(pid: u32, field: &str) -> usize {
     value.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") << 10
 }
 
-/// For a test that must be the only one in its process. Returns true if the process was started for this test alone. Otherwise
-/// runs the test with this full name in a new process, and returns false after it has passed there.
+/// Lets a test be the only test in its process. Returns true if the process was started for this test alone. Otherwise it runs
+/// the test with this full name in a new process, and returns false after the test has passed there.
 pub fn is_alone(test: &str) -> bool {
     const ALONE: &str = "K0S_TEST_ALONE";
     if std::env::var_os(ALONE).is_some() {

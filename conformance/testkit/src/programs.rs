@@ -16,12 +16,12 @@ pub fn bin_dir() -> PathBuf {
     find_bin_dir().unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// [`upstream_path`] for a test, which fails without the program.
+/// Like [`upstream_path`], but fails the test if the program is missing.
 pub fn upstream(program: &str) -> PathBuf {
     upstream_path(program).unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// [`kine_path`] for a test, which fails without the program.
+/// Like [`kine_path`], but fails the test if the program is missing.
 pub fn kine() -> PathBuf {
     kine_path().unwrap_or_else(|error| panic!("{error:#}"))
 }
@@ -47,7 +47,7 @@ pub fn kine_path() -> Result<PathBuf> {
     own_path("kine", "K0S_TEST_KINE")
 }
 
-/// A link named `etcd` in `dir` that leads to our kine, which takes etcd's flags under that name.
+/// Returns a link named `etcd` in `dir` that points to our kine. Under that name, our kine takes etcd's flags.
 ///
 /// # Errors
 /// When kine was not built, or the link can't be made.

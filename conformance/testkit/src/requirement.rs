@@ -7,7 +7,7 @@ use std::io::Write;
 /// counts these tests as ignored instead of passed. `.ci/run` does not set it, so in CI such tests fail.
 const NOT_RUN: &str = "K0S_TEST_NOT_RUN";
 
-/// True if the test called `test` can run, given whether the machine `meets` what it `needs`.
+/// True if the test called `test` can run. `needs` describes its requirement, and `meets` says whether this machine meets it.
 ///
 /// # Panics
 /// If the machine does not meet the requirement and `K0S_TEST_NOT_RUN` is not set.

@@ -32,15 +32,15 @@ use tonic::{Response, Status};
 const START_DEADLINE: Duration = Duration::from_secs(60);
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// A dying process closes its sockets before it is gone.
+/// Time to wait for a process to exit. A dying process closes its sockets a moment before it is gone.
 const ENDING_DEADLINE: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(10);
-/// Members of a group.
+/// Number of members of a raft group.
 const MEMBERS: usize = 3;
 /// Name of the directory at which a server's own disk is mounted.
 const DISK: &str = "disk";
 const LOG_LINES_SHOWN: usize = 20;
-/// Version that etcd reports for its storage until it has recorded a version there.
+/// The storage version that etcd reports until it has recorded a version in its storage.
 pub const STORAGE_VERSION_UNSETTLED: &str = "3.5.0";
 /// etcd's default quota. kine has no default quota, so it gets this value by a flag.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
@@ -57,7 +57,7 @@ pub enum Flavor {
     KineMysql,
     /// Our `kine` under the name and with the flags of `etcd`: a raft group of one member.
     KineAsEtcd,
-    /// Member 0 of a group of three such members. Only this member is stopped and killed, and the others keep running.
+    /// Member 0 of a raft group of three `KineAsEtcd` members. Only this member is stopped and killed, and the others keep running.
     KineGroup,
     GoKine,
 }
@@ -89,7 +89,7 @@ impl From<Engine> for Flavor {
 pub struct Options {
     pub progress_interval: Option<Duration>,
     pub quota_bytes: Option<u64>,
-    /// Endpoint of a database that other servers use too; otherwise a server has its own.
+    /// Endpoint of a database that other servers use too. With `None`, the server has its own database.
     pub database: Option<String>,
     /// Additional flags for the flavors that take etcd's flags.
     pub etcd_flags: Vec<String>,
@@ -108,14 +108,14 @@ pub struct Server {
     flavor: Flavor,
     options: Options,
     port: u16,
-    /// Endpoint of a database that is not in the directory.
+    /// Endpoint of the database, if the data is not in the server's directory.
     database: Option<String>,
     child: Option<Process>,
     /// Peer URLs of a group's members; empty until it is started.
     peers: Vec<String>,
     /// The other members of a group.
     others: Vec<Process>,
-    /// The disk with the data, if it is not in the directory. It is dropped after the processes and before the directory.
+    /// The separate disk that holds the data, if there is one. It is dropped after the processes and before the directory.
     disk: Option<Disk>,
     dir: Dir,
 }
@@ -130,7 +130,7 @@ impl Server {
     /// Starts a server on the files that `prepare` puts into its directory. A SQLite database must be named `state.db`.
     ///
     /// # Errors
-    /// As [`Self::start`], and those of `prepare`.
+    /// The errors of [`Self::start`] and of `prepare`.
     pub async fn start_on(
         flavor: Flavor,
         options: Options,
@@ -181,7 +181,7 @@ impl Server {
         if self.disk.is_some() { self.dir().join(DISK) } else { self.dir().to_owned() }
     }
 
-    /// The file of a server on SQLite.
+    /// Path of the database file, for a server on SQLite.
     pub fn database(&self) -> PathBuf {
         self.data_dir().join("state.db")
     }
@@ -222,12 +222,12 @@ impl Server {
     /// Starts a server that was stopped.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// The same as for [`Self::start`].
     pub async fn resume(&mut self) -> Result<()> {
         self.launch().await
     }
 
-    /// SIGKILL; the process is gone on return.
+    /// Sends SIGKILL, and returns when the process is gone.
     ///
     /// # Errors
     /// When there is no process.
@@ -237,8 +237,8 @@ impl Server {
         child.wait().context("wait for the killed server")
     }
 
-    /// Cuts the power of the machine, which has a disk of its own and runs all members of a group: they end at once, and what they had
-    /// not synced is lost.
+    /// Simulates a power cut on the server's own disk. The server and all other members of its group are killed at once, and their
+    /// unsynced data is lost.
     ///
     /// # Errors
     /// When there is no such disk.
@@ -252,7 +252,7 @@ impl Server {
         disk.restore_power()
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM, and waits until the process has exited.
     ///
     /// # Errors
     /// When there is no process or it does not stop in time.
@@ -297,7 +297,8 @@ impl Server {
         }
     }
 
-    /// Starts all members of a group but the first, and waits until one of them leads. The server under test is then a follower.
+    /// Starts all members of a group except the first, and waits until one of them is the leader. The first member, which is the
+    /// server under test, will then be a follower.
     async fn start_others(&mut self) -> Result<()> {
         if self.peers.is_empty() {
             let peer = |_| Ok(format!("http://127.0.0.1:{}", free_port()?));
@@ -416,15 +417,16 @@ impl Server {
         Ok(command)
     }
 
-    /// True if our SQLite server has read an image of its index in fewer than `starts_min` starts. A test of restarts continues
-    /// while this is true. Images are written in the background, so it might otherwise only test starts that read all rows.
+    /// True if fewer than `starts_min` starts of our SQLite server have loaded the index from a saved image. A test
+    /// of restarts continues while this is true. Images are written in the background, so without this check the test
+    /// might see only starts that read all rows.
     ///
     /// # Panics
     /// When an image could not be used.
     pub fn lacks_starts_from_images(&self, starts_min: usize) -> bool {
         let log = fs::read_to_string(self.log_path()).expect("the server has a log");
         assert!(!log.contains("the image of the index cannot be used"), "{}", self.log());
-        // The other flavors log warnings only.
+        // Only this flavor logs that it has read an image. The other flavors log only warnings.
         self.flavor == Flavor::KineSqlite && log.matches("read the image of the index").count() < starts_min
     }
 
@@ -457,11 +459,12 @@ async fn answers(endpoint: &str) -> bool {
         && has_settled(channel).await
 }
 
-/// True once the storage version equals the cluster version. etcd sets it a moment after it first answers, and Status has both.
+/// True once the storage version equals the cluster version. etcd sets the storage version a moment after its first answer. The
+/// reply to Status has both versions.
 async fn has_settled(channel: Channel) -> bool {
     let mut members = ClusterClient::new(channel.clone());
     let answer = timeout(CONNECT_DEADLINE, members.member_list(MemberListRequest::default())).await;
-    // A member also announces its client URLs to the others only a moment after it first answers.
+    // A member also publishes its client URLs to the other members only a moment after its first answer.
     let has_addresses = |response: Response<MemberListResponse>| {
         let response = response.into_inner();
         let own = response.header.map_or(0, |header| header.member_id);
@@ -476,7 +479,7 @@ async fn has_settled(channel: Channel) -> bool {
     listed && answer.is_ok_and(|result| result.map_or_else(|status| is_refusal(&status), has_version))
 }
 
-/// With auth on, a refusal is an answer too.
+/// With authentication enabled, a refusal also shows that the server answers.
 fn is_refusal(status: &Status) -> bool {
     status.message().contains("user name is empty")
 }

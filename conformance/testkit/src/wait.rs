@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Time limit for anything that should take a few seconds. Five nodes that start on two busy cores need a minute and a half.
+/// Time limit for anything that should take a few seconds. It is so long because five nodes that start on two
+/// busy cores need a minute and a half.
 pub const PATIENCE: Duration = Duration::from_secs(240);
 /// The pause between polls doubles from `PAUSE_FIRST` to `PAUSE_MAX`, so quick events are seen soon and long waits are cheap.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
@@ -14,7 +15,7 @@ const PAUSE_AFTER_COSTLY_MAX: Duration = Duration::from_secs(1);
 /// Calls `ask` repeatedly until it returns `Some`.
 ///
 /// # Panics
-/// After [`PATIENCE`]; the message names `what` was awaited.
+/// After [`PATIENCE`]. The message includes `what`, which describes the awaited event.
 pub fn until<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     let mut pauses = Pauses::new();
     loop {

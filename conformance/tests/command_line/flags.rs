@@ -1,4 +1,4 @@
-//! The command line of `etcd`: which flags exist, which values are refused with which error, and the effects of the others.
+//! Tests the command line of `etcd`: which flags exist, which values are refused with which error, and the effects of accepted values.
 
 use crate::process::{Ended, Ports, Program, READY, Running, etcdctl, etcds, post, same};
 use serde_json::{Value, json};
@@ -37,7 +37,8 @@ fn help(program: &Program) -> Vec<Listed> {
     listed
 }
 
-/// The reason that a program gives for not starting: its exit status, and the line about flags or the last error in its log.
+/// Returns the reason that a program gives for not starting: its exit status, and either its error line about the flags or the
+/// last error in its log.
 fn refusal(program: &Program, flags: &[&str]) -> (Option<i32>, String) {
     let Ended { status, stderr, .. } = program.run(flags);
     let logged = stderr.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -240,7 +241,7 @@ fn the_same_flags_make_the_same_ids_and_later_starts_keep_them() {
     let first = ["--name=default", "--initial-cluster-token=mine"];
     let answers = same(&etcds(), |program| {
         let mut all = Vec::new();
-        // Flags for the first start have no effect on the second.
+        // The flags that set up a new cluster have no effect at the second start.
         for flags in [
             first.as_slice(),
             &["--initial-cluster-token=other", "--initial-cluster=x=http://127.0.0.1:1"],
@@ -276,7 +277,7 @@ fn peer_urls_are_those_of_the_first_start_until_they_are_updated() {
         let alarm = json!({ "action": "ACTIVATE", "alarm": "NOSPACE", "memberID": id });
         post(ports.client(), "/v3/maintenance/alarm", &alarm.to_string());
         for urls in &updates {
-            // Flags of a later start change nothing, neither before the first update nor after one.
+            // The flags of a restart do not change the member's URLs, either before or after an update of the URLs.
             running.end();
             running = program.start(ports, &[moved]);
             all.push(members(&running, ports));

@@ -22,7 +22,7 @@ fn compare(flags: &[&str], listener: impl Fn(Ports) -> SocketAddr, requests: &[(
     let ports = Ports::new();
     same(&etcds(), |program| {
         let running = program.start(ports, flags);
-        // etcd gives its storage the cluster's version a moment after it serves.
+        // etcd sets its storage version to the cluster version only a moment after it starts serving.
         let unsettled = format!(r#""storage":"{STORAGE_VERSION_UNSETTLED}""#);
         while get(listener(ports), "/version").body.contains(&unsettled) {
             std::thread::yield_now();

@@ -28,7 +28,7 @@ fn requests(ports: Ports) {
 }
 
 /// Returns the log lines with this message, without the fields that always differ. Spaces are normalized, because Go's protobuf
-/// text format varies them.
+/// text format varies the number of spaces.
 fn lines(program: &Program, ports: Ports, flag: &str, message: &str, drop: &[&str]) -> Vec<Value> {
     let running = program.start(ports, &[flag]);
     requests(ports);
@@ -129,7 +129,7 @@ fn a_full_log_is_rotated_and_compressed() {
         let size = program.file("server.log").metadata().expect("there").len();
         running.end();
         let compressed: Vec<_> = old().into_iter().filter(|name| name.ends_with(".gz")).collect();
-        // `server-2006-01-02T15-04-05.000.log.gz`
+        // The name of a rotated file looks like `server-2006-01-02T15-04-05.000.log.gz`.
         (
             size <= 1 << 20,
             compressed.iter().all(|name| name.len() == "server-2006-01-02T15-04-05.000.log.gz".len()),
@@ -139,7 +139,7 @@ fn a_full_log_is_rotated_and_compressed() {
 
 #[test]
 fn an_alarm_is_logged_once_when_it_is_raised() {
-    // etcd does not log this alarm.
+    // Only our server is tested, because etcd does not log this alarm.
     let (ports, programs) = (Ports::new(), etcds());
     let running = programs[1].start(ports, &["--quota-backend-bytes=1"]);
     for _ in 0..2 {

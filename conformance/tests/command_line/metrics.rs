@@ -1,11 +1,11 @@
-//! Series of `/metrics`: all series of a real etcd exist after the same requests, and their values are plausible.
+//! Tests `/metrics`: after the same requests, our server has all time series that a real etcd has, and their values are plausible.
 
 use crate::process::{Ports, Program, etcdctl, etcds, post, same};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use testkit::http::get;
 
-/// Prefixes of etcd's series that our server does not have, each with the reason.
+/// Prefixes of etcd's metrics that our server does not have, each with the reason.
 const ABSENT: &[(&str, &str)] = &[
     ("go_", "there is no Go"),
     ("promhttp_", "nor its client of Prometheus"),
@@ -15,7 +15,7 @@ const ABSENT: &[(&str, &str)] = &[
     ("etcd_debugging_server_watch_send_loop_", "phases of etcd's loop"),
 ];
 
-/// Series of a single member that the alert rules and dashboards of etcd's mixin and of kube-prometheus use.
+/// Metrics that a single member has, and that are used by the alert rules and dashboards of etcd's mixin and of kube-prometheus.
 const WATCHED: &[&str] = &[
     "etcd_cluster_version",
     "etcd_debugging_mvcc_db_compaction_keys_total",
@@ -61,7 +61,7 @@ const WATCHED: &[&str] = &[
     "process_start_time_seconds",
 ];
 
-/// A scrape: families with their types, samples by name and labels.
+/// One reply of `/metrics`: the metric families with their types, and the samples by name and labels.
 struct Scrape {
     families: BTreeMap<String, String>,
     samples: BTreeMap<String, f64>,
@@ -89,14 +89,14 @@ impl Scrape {
         self.samples.iter().filter(|(sample, _)| of_name(sample)).map(|(_, value)| value).sum()
     }
 
-    /// The samples of a name that are not zero, by their labels.
+    /// Returns the non-zero samples of the metric with this name, by their labels.
     fn counted(&self, name: &str) -> BTreeMap<&str, f64> {
         let samples = self.samples.iter().filter(|(_, value)| **value != 0.0);
         let labelled = samples.filter_map(|(sample, value)| Some((sample.strip_prefix(name)?, *value)));
         labelled.filter(|(labels, _)| labels.starts_with('{')).collect()
     }
 
-    /// Names of labels by family.
+    /// Returns the label names of a metric family.
     fn labels(&self, name: &str) -> BTreeSet<String> {
         let labelled = self.samples.keys().filter_map(|sample| sample.strip_prefix(name)?.strip_prefix('{'));
         let labels = labelled.flat_map(|labels| {
@@ -175,7 +175,7 @@ fn every_series_of_etcd_is_there_and_counts_the_same() {
         let name = format!("{name}{suffix}");
         assert!(theirs.labels(&name).is_subset(&ours.labels(&name)), "{name}: {:?}", ours.labels(&name));
     }
-    // Counters of the requests above. Ranges are left out: etcd counts those of its own health checks too.
+    // Compare the counters of the requests above. Range requests are left out, because etcd also counts the reads of its own health checks.
     for name in [
         "etcd_mvcc_put_total",
         "etcd_mvcc_txn_total",
@@ -236,8 +236,8 @@ fn every_series_of_etcd_is_there_and_counts_the_same() {
         "grpc_server_handling_seconds_count",
         "grpc_server_msg_received_total",
     ] {
-        // etcd's gRPC library counts the end of a client's stream as one more message. Also, when etcdctl is done with a stream,
-        // either its end or its cancellation may arrive first, and that decides the status code.
+        // etcd's gRPC library counts the end of a client's stream as one more message. Also, when etcdctl is done with a stream, the
+        // server may see the stream's end or its cancellation first, and this order decides the status code.
         let by_chance = ["grpc_server_msg_received_total", "grpc_server_handled_total"]
             .contains(&name)
             .then_some("bidi_stream");
@@ -326,7 +326,7 @@ fn watchers_and_their_events_are_counted() {
     assert_eq!(counted, [1.0, 2.0, 3.0]);
 }
 
-/// etcd does not count such streams, because gRPC has already cancelled a stream when etcd examines it.
+/// etcd does not count streams with malformed requests, because gRPC has already cancelled such a stream when etcd examines it.
 #[test]
 fn streams_with_malformed_requests_are_counted() {
     let ([_, program], ports) = (etcds(), Ports::new());

@@ -107,7 +107,7 @@ impl Program {
         Ended { status: status.code(), stdout: stdout.join().expect("read").expect("text"), stderr }
     }
 
-    /// Starts an etcd whose addresses are free ones of this machine, and waits until it is ready.
+    /// Starts an etcd on free ports of this machine, and waits until it is ready.
     pub fn start(&self, ports: Ports, flags: &[&str]) -> Running {
         let mut all = ports.flags();
         all.extend(flags.iter().map(|flag| (*flag).to_owned()));
@@ -232,7 +232,7 @@ impl Running {
         (status, self.log())
     }
 
-    /// If the process has closed its output, it is exiting without a signal. This then waits for its exit status.
+    /// A process that has closed its output is exiting by itself. In that case, waits for its exit status.
     fn wait_if_over(&mut self) -> Option<ExitStatus> {
         let over = self.log.0.lock().expect("no reader panics").ended;
         over.then(|| self.child.wait_for_exit())

@@ -42,7 +42,7 @@ fn start(program: &Program, urls: &str, flags: &[&str]) -> Running {
     program.start_as(&all, READY)
 }
 
-/// Puts and gets through a client's URL.
+/// Puts and gets a key through this client URL.
 fn works(program: &Program, endpoint: &str, flags: &[&str]) -> String {
     let endpoints = format!("--endpoints={endpoint}");
     let dir = program.file("");
@@ -122,7 +122,7 @@ fn metrics_are_encrypted_where_their_url_says_so() {
     same(&etcds(), |program| {
         certificates(program);
         let running = start(program, &https, &["--cert-file=server.pem", "--key-file=server.key", &flag]);
-        // The metrics port does not serve the etcd API, so it answers 404, and only over TLS.
+        // The metrics port does not serve the etcd API. It answers such requests with 404, and it answers only over TLS.
         let refused = |scheme: &str| {
             let endpoint = format!("--endpoints={scheme}://127.0.0.1:{metrics}");
             let flags = [endpoint.as_str(), "--cacert=ca.pem", "--command-timeout=2s", "get", "x"];

@@ -131,7 +131,8 @@ fn a_lease_is_kept_alive_message_by_message() {
 
 #[test]
 fn a_call_with_one_answer_ends_the_socket_with_it() {
-    // etcd 3.7 waits for the end of the request body, which on a WebSocket comes only when it closes, and so never answers.
+    // Only our server is tested. etcd 3.7 never answers: it waits for the end of the request body, which on a WebSocket comes only
+    // when the socket closes.
     let (ports, programs) = (Ports::new(), etcds());
     let running = programs[1].start(ports, &[]);
     put(ports, "YQ==");
@@ -153,7 +154,7 @@ fn errors_are_messages_too() {
         let mut unknown = open(ports.client(), "/v3/nope", "").await.expect("open");
         (error(unknown.next().await), unknown.next().await)
     });
-    // etcd only writes into its log that it could not read a message of a stream, and leaves the client waiting.
+    // Only our server is tested here. When etcd cannot read a message of a stream, it only logs the error, and leaves the client waiting.
     let (ports, programs) = (Ports::new(), etcds());
     let running = programs[1].start(ports, &[]);
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
@@ -201,7 +202,7 @@ fn a_token_comes_as_a_subprotocol_or_as_a_cookie() {
 
 #[test]
 fn a_page_of_another_origin_connects_only_if_it_is_allowed() {
-    // etcd opens sockets to every page, whatever --cors says.
+    // Only our server is tested, because etcd accepts WebSockets from pages of every origin, whatever --cors says.
     let (ports, programs) = (Ports::new(), etcds());
     let running = programs[1].start(ports, &["--cors=http://good:1"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

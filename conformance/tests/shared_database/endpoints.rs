@@ -29,7 +29,7 @@ async fn works(database: &Database, options: Options) -> Server {
     server
 }
 
-/// Asserts that the server exits during its start, with `words` and without the password in its message.
+/// Asserts that the server exits during its start, and that its message contains `words` but not the password.
 async fn is_refused(database: &Database, endpoint: &str, words: &str) {
     let started = Server::start(flavor(database.engine()), on(endpoint)).await;
     let error = format!("{:#}", started.err().unwrap_or_else(|| panic!("{endpoint} is accepted")));
@@ -46,7 +46,8 @@ fn openssl(database: &Database, lines: &str) {
     }
 }
 
-/// Makes `NAME.crt` and `NAME.key`, signed by the server's authority. Without extensions, OpenSSL before 3.2 makes version 1.
+/// Makes `NAME.crt` and `NAME.key`, signed by the database server's CA. It has no extensions, so OpenSSL before 3.2 makes it an
+/// X.509 version 1 certificate.
 fn certify(database: &Database, name: &str, subject: &str) {
     let lines = format!(
         "req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN={subject} -keyout {name}.key -out {name}.csr

@@ -1,4 +1,4 @@
-//! Faults of a database while processes use it. They cost time, but no write, and nothing is stored twice.
+//! Tests faults of a database while datastore processes use it. A fault may cause delays, but no write is lost or stored twice.
 
 use std::time::{Duration, Instant};
 
@@ -64,7 +64,7 @@ async fn crashes(engine: Engine) {
     assert!(failures.is_empty() || outage > Duration::from_secs(5), "{failures:?}");
 }
 
-/// The database commits, and the process does not learn of it.
+/// The database commits the write, but the datastore process never receives the reply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_is_cut_in_the_middle_of_a_commit_costs_no_write() {
     const CUTS_MAX: usize = 200;
@@ -87,7 +87,7 @@ async fn a_connection_that_is_cut_in_the_middle_of_a_commit_costs_no_write() {
     }
 }
 
-/// A write that may have taken effect is never reported as failed.
+/// If a write may have taken effect, it must never be reported as failed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_whose_batch_was_deleted_has_an_unknown_outcome() {
     for engine in Engine::each() {
@@ -144,7 +144,7 @@ async fn a_write_that_took_effect_is_not_refused_for_lack_of_space() {
     }
 }
 
-/// The first request to notice the ended session is a transaction that reads a value.
+/// The database ends the session, and the first request that notices it is a transaction that reads a value.
 #[tokio::test]
 async fn a_session_that_the_database_has_ended_costs_no_transaction() {
     for engine in Engine::each() {
@@ -168,7 +168,7 @@ async fn a_session_that_the_database_has_ended_costs_no_transaction() {
     }
 }
 
-/// Every transaction may run in another session of PostgreSQL.
+/// Behind a pooler, each transaction may run in a different PostgreSQL session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn processes_share_postgres_behind_a_pooler() {
     let database = Database::start(Engine::Postgres, Durable::No).unwrap();
@@ -176,7 +176,7 @@ async fn processes_share_postgres_behind_a_pooler() {
     let direct = database.endpoint_of("pooled");
     // Create the database first, because the pooler cannot connect to a database that does not exist.
     database.administer("CREATE DATABASE pooled").unwrap();
-    // Settings that change how values are written in a statement.
+    // These settings change how values must be written in a statement.
     let settings = "ALTER DATABASE pooled SET standard_conforming_strings = off; ALTER DATABASE pooled SET bytea_output = escape";
     database.administer(settings).unwrap();
     let pooled = direct.replace(&database.port().to_string(), &port.to_string());
@@ -187,7 +187,7 @@ async fn processes_share_postgres_behind_a_pooler() {
 /// Returns SQL that makes the next few inserts of batches fail, each with a different transient error.
 fn passing_errors(engine: Engine) -> &'static str {
     match engine {
-        // A serialization failure, a deadlock, a time limit for statements, one for locks, and a crash of another session.
+        // The errors are: a serialization failure, a deadlock, a statement timeout, a lock timeout, and a crash of another session.
         Engine::Postgres | Engine::Postgres18 => {
             "CREATE SEQUENCE faults;
              CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -198,7 +198,7 @@ fn passing_errors(engine: Engine) -> &'static str {
              END $$;
              CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH ROW EXECUTE FUNCTION fail()"
         }
-        // A deadlock, a time limit for locks, a conflict of snapshots, and a time limit for statements.
+        // The errors are: a deadlock, a lock timeout, a conflict of snapshots, and a statement timeout.
         Engine::Mariadb | Engine::Mysql => {
             "CREATE TABLE faults (count INT) ENGINE=MyISAM;
              INSERT INTO faults VALUES (0);
@@ -356,7 +356,7 @@ async fn loses_commits(engine: Engine) {
     let mut server = Server::start(flavor(engine), on(&endpoint)).await.unwrap();
     let mut client = kv(&server).await;
     client.put(put("a")).await.unwrap();
-    // A replica may receive the last commit only some time after it has taken over.
+    // A replica may receive the last commit only some time after it has become the primary.
     database
         .sql(
             "behind",
@@ -401,7 +401,7 @@ async fn loses_commits(engine: Engine) {
     let revision = found.header.unwrap().revision;
     assert_eq!(found.kvs.len(), 1);
     assert!(revision > 1_000_000, "a process that has died may have seen far more than revision 3");
-    // A client that knows revision 3 has to read everything anew.
+    // Revision 3 now counts as compacted, so a client that has seen it must read everything again.
     assert!(
         client.range(RangeRequest { revision: 3, ..all }).await.unwrap_err().message().contains("compacted")
     );
@@ -425,8 +425,9 @@ async fn long_pause(engine: Engine) {
     for version in 0..10 {
         assert!(increment(&mut stale, "k", version).await.unwrap().is_some());
     }
-    // This writer continues with the versions that it knows. One write is in flight when the pause begins, and is answered after
-    // it. Its outcome is unknown if the process notices its timeout before the database's answer, and the batch was deleted.
+    // This writer continues with the key versions that it knows. One write is in flight when the pause begins, and is answered after
+    // the pause. The outcome of that write is unknown if the process notices its own timeout before it reads the database's answer,
+    // and the write's batch has been deleted.
     let writer = tokio::spawn(async move {
         let mut version = 10;
         loop {

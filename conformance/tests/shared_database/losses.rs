@@ -66,7 +66,7 @@ async fn after_a_fenced_failover_all_processes_go_on_with_new_revisions_and_an_a
         kv(&knowing).await.put(put("kept", "v")).await.unwrap();
         copy("fenced", &old, new);
         kv(&knowing).await.put(put("lost", "old")).await.unwrap();
-        // This process has never seen the lost write, so it uses that write's revision again.
+        // This process has never seen the lost write, so it reuses the revision of that write.
         let ignorant = Server::start(flavor(engine), on(&fenced(new.endpoint_of("fenced")))).await.unwrap();
         kv(&ignorant).await.put(put("next", "new")).await.unwrap();
         let mut watches = Vec::new();
@@ -128,7 +128,7 @@ async fn a_fenced_failover_never_continues_on_a_server_that_was_seen_to_be_outda
         fail_over(&old, &new);
         write("after").await;
 
-        // The fencing fails, and the real primary restarts.
+        // The failover does not keep the original primary down (fencing fails), and that server restarts.
         old.command("start").unwrap();
         fail_over(&new, &old);
         refusal();
@@ -138,7 +138,7 @@ async fn a_fenced_failover_never_continues_on_a_server_that_was_seen_to_be_outda
         write("back").await;
         assert_eq!(get(&server, "after").await.unwrap().as_deref(), Some("v"), "{engine:?}");
 
-        // The real primary is lost for good, and the operator follows the message.
+        // The original primary is lost for good, and the operator follows the advice in the error message.
         old.command("start").unwrap();
         fail_over(&new, &old);
         let message = refusal();

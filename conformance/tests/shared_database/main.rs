@@ -90,7 +90,7 @@ async fn increment(
     Ok(response.succeeded.then(|| response.header.unwrap().revision))
 }
 
-/// All events of the keys below `c/` from revision 2 to `upto`, by revision. Panics when one is missing or comes twice.
+/// Returns all events of the keys below `c/` from revision 2 to `upto`, by revision. Panics if an event is missing or comes twice.
 fn history(channel: Channel, upto: i64) -> JoinHandle<BTreeMap<i64, (Bytes, Bytes)>> {
     tokio::spawn(async move {
         let create = WatchCreateRequest {
@@ -116,8 +116,8 @@ fn history(channel: Channel, upto: i64) -> JoinHandle<BTreeMap<i64, (Bytes, Byte
     })
 }
 
-/// Clients of all processes write, each to a key of its own and all to one key, while `disturb` runs. Every write that was
-/// acknowledged took effect once, at its revision, and watches through every process show the same history.
+/// Runs `disturb` while clients of all processes write. Each client writes to its own key and to one shared key. Asserts that
+/// every acknowledged write took effect once, at its revision, and that watches through all processes show the same history.
 async fn writers_on_all(engine: Engine, endpoint: &str, disturb: impl AsyncFnOnce(&[Server])) {
     assert_eq!(failures_of_writers(engine, endpoint, disturb).await, [""; 0]);
 }
@@ -194,7 +194,7 @@ async fn failures_of_writers(
     failures
 }
 
-/// Waits until the clients of [`writers_on_all`] have made this many more revisions.
+/// Waits until the clients of [`writers_on_all`] have written this many further revisions.
 async fn more_writes(servers: &[Server], revisions: i64) {
     let kv = kv(&servers[0]).await;
     let revision = async || {
@@ -212,7 +212,7 @@ async fn writers_on_all_processes_share_one_order_in_postgres() {
     }
 }
 
-/// Pauses each process in turn. A paused process may hold the write lock, which the others then get after two seconds.
+/// Pauses each process in turn. A paused process may hold the write lock, and the other processes then get the lock after two seconds.
 async fn pause_each(servers: &[Server]) {
     for server in servers {
         more_writes(servers, 200).await;
@@ -283,7 +283,7 @@ async fn leases(engine: Engine) {
         let put = PutRequest { key: format!("k{id}").into(), lease: id, ..Default::default() };
         kv.put(put).await.unwrap();
     }
-    // Renew lease 1 through the other two processes in turn, until lease 2 has expired and the time to live is well past.
+    // Renew lease 1 through the other two processes in turn, until lease 2 has expired and much more than the time to live has passed.
     let started = std::time::Instant::now();
     let mut renewals = 0;
     loop {

@@ -17,7 +17,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Passes everything on to the port of a database.
+    /// Starts a proxy that forwards all connections to this port of a database.
     pub async fn before(database: u16) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (port, cut, lost) =
@@ -59,7 +59,7 @@ impl Proxy {
         self.is_closed.store(is_closed, Ordering::Relaxed);
     }
 
-    /// Number of answers that did not arrive.
+    /// Number of the database's answers that the proxy has discarded.
     pub fn lost(&self) -> usize {
         self.lost.load(Ordering::Relaxed)
     }

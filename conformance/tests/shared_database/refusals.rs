@@ -12,7 +12,7 @@ pub async fn refusal(engine: Engine, endpoint: &str) -> String {
     format!("{:#}", Server::start(flavor(engine), on(endpoint)).await.err().expect("the start fails"))
 }
 
-/// Every message names the database and its address, and no password.
+/// Every error message names the database and its address, and contains no password.
 #[tokio::test]
 async fn errors_that_need_a_person_name_the_database() {
     const USER: &str = "poor:hunter2";

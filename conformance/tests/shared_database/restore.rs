@@ -45,7 +45,7 @@ async fn a_snapshot_is_restored_completely_or_not_at_all() {
     let mut save = Command::new(upstream_path("etcdctl").unwrap());
     let saved = save.args(["--endpoints", &etcd.endpoint(), "snapshot", "save"]).arg(&file).output().unwrap();
     assert!(saved.status.success(), "{saved:?}");
-    // A wrong digest is noticed only after the rows were sent. If any stayed, the next restore would fail.
+    // A wrong digest is noticed only after the rows were sent. If any of these rows stayed in the database, the next restore would fail.
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&damaged, bytes).unwrap();

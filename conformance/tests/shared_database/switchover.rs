@@ -1,4 +1,5 @@
-//! Connections that still work but no longer lead to the newest commit. No request may be answered from such a connection.
+//! Tests database connections that still work, but lead to a server that lacks the newest commit. No request may
+//! be answered from such a connection.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,7 @@ pub async fn get(server: &Server, key: &str) -> Result<Option<String>, tonic::St
     Ok(found.into_inner().kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
 }
 
-/// Makes a server read-only without ending its sessions. The login of the tests may write to MySQL nevertheless.
+/// Makes a database server read-only without ending its sessions. On MySQL, the tests' user may still write.
 pub fn demote(database: &Database) {
     if database.engine().is_postgres() {
         database
@@ -37,7 +38,7 @@ pub fn demote(database: &Database) {
     }
 }
 
-/// The address leads to the new primary, and the sessions with the old one stay open.
+/// The address now leads to the new primary, while the sessions with the old primary stay open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_watches_and_snapshots_follow_a_switchover() {
     const NAME: &str = "switched";
@@ -48,7 +49,7 @@ async fn reads_watches_and_snapshots_follow_a_switchover() {
         let writer = Server::start(flavor(engine), on(&endpoint)).await.unwrap();
         kv(&writer).await.put(put("c/a", "first")).await.unwrap();
         let reader = Server::start(flavor(engine), on(&endpoint)).await.unwrap();
-        // A snapshot leaves idle read connections to the old server open.
+        // Take a snapshot, because that leaves idle read connections to the old server open.
         for server in [&writer, &reader] {
             snapshot(server).await.unwrap();
         }
@@ -89,7 +90,7 @@ async fn a_value_of_another_history_is_never_served() {
     }
 }
 
-/// The address leads to the database of another cluster.
+/// The address now leads to the database of another cluster.
 #[tokio::test]
 async fn another_store_is_neither_used_nor_changed() {
     for engine in Engine::each() {

@@ -12,7 +12,7 @@ use testkit::server::{Server, upstream_path};
 use crate::refusals::refusal;
 use crate::{flavor, on};
 
-/// Types that kine gives its columns for ids, other revisions, and names.
+/// The SQL types of the Go kine's columns: for ids, for other revisions, and for names.
 type Types = (&'static str, &'static str, &'static str);
 
 /// Column types of kine's oldest and newest releases.
@@ -111,8 +111,8 @@ async fn takes_over(engine: Engine) {
         let error = refusal(engine, &endpoint).await;
         assert!(error.contains("row 1000000 of table kine has no name"), "{error}");
         if !engine.is_postgres() {
-            // The takeover stores the converted rows before it renames kine's table, which this user may not do. If kine
-            // changes its table after such a failed attempt, the next attempt must include the changes.
+            // The takeover stores the converted rows, and then fails because this user may not rename the Go kine's table. If the Go
+            // kine changes its table after such a failed attempt, the next attempt must include the changes.
             let weak = format!(
                 "UPDATE kine SET name = 'passing', created = 1 WHERE id = 1000000; CREATE USER IF NOT EXISTS weak@localhost;
                  GRANT SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER ON {name}.* TO weak@localhost"

@@ -1,4 +1,4 @@
-//! Snapshots, hashes and defragmentations on a database are complete, or fail.
+//! Tests that snapshots, hashes and defragmentations on a database server either complete or report an error.
 
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{DefragmentRequest, HashKvRequest, PutRequest, SnapshotRequest};

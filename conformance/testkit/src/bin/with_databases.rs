@@ -1,4 +1,5 @@
-//! `with-databases COMMAND...` runs a command while one server of each installed database runs for all tests that it starts.
+//! `with-databases COMMAND...` starts one server of each installed database, and runs a command. All tests that the command
+//! starts share these servers.
 //!
 //! The test runner starts every test in its own process. Without this program, each test would spend seconds starting a server.
 

@@ -1,4 +1,5 @@
-//! The database servers that tests know, and where they are installed. Debian has two of them; `xtask/test/databases.sh` installs the others.
+//! The database servers that tests can use, and where they are installed. Debian packages two of them, and
+//! `xtask/test/databases.sh` installs the others.
 
 use std::path::PathBuf;
 
@@ -24,7 +25,7 @@ impl Engine {
     /// Debian's PostgreSQL. If a server is missing, the test runs on the others and is counted as not run.
     ///
     /// # Panics
-    /// As [`requirement::is_met`].
+    /// In the same case as [`requirement::is_met`].
     pub fn each() -> Vec<Engine> {
         let mut engines = Engine::each_postgres();
         engines.push(Engine::Mariadb);
@@ -52,7 +53,7 @@ impl Engine {
     /// True if the calling test can use this server. Otherwise the test is counted as not run.
     ///
     /// # Panics
-    /// As [`requirement::is_met`].
+    /// In the same case as [`requirement::is_met`].
     pub fn is_available(self) -> bool {
         let needs =
             format!("{}, which `make test` installs with micromamba", self.package().unwrap_or_default());
@@ -84,7 +85,7 @@ impl Engine {
         }
     }
 
-    /// Directory of a server that is not Debian's.
+    /// The installation directory of a server that does not come from a Debian package.
     fn prefix(self) -> Option<PathBuf> {
         let cache = if rustix::process::geteuid().is_root() {
             "/var/cache/k0s-rs".into()

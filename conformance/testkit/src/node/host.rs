@@ -1,4 +1,4 @@
-//! A host of its own for one k0s: network, mounts, processes and cgroups are separate from this machine's (`xtask/host.sh`).
+//! An isolated host for one k0s. Its network, mounts, processes and cgroups are separate from this machine's (`xtask/host.sh`).
 //!
 //! Invariant: all processes on a host end with the host, and this machine is left unchanged.
 
@@ -57,7 +57,7 @@ impl Host {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// The page at `http://<address>`, as a client on this host gets it.
+    /// Fetches the page at `http://<address>` with a client on this isolated host.
     pub fn page(&self, address: &str) -> Option<String> {
         fetch(self.command(&["curl"]), address)
     }
@@ -77,7 +77,7 @@ impl Drop for Host {
     }
 }
 
-/// The page at `http://<address>`, as a client on this machine gets it.
+/// Fetches the page at `http://<address>` with a client on the machine that runs the tests.
 pub fn page(address: &str) -> Option<String> {
     fetch(Command::new("curl"), address)
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Prefix of the machines' addresses.
 const SUBNET: &str = "10.177.0";
-/// Interface that connects the machines, in a namespace of its own.
+/// The bridge interface that connects the machines. It is in a separate namespace.
 pub const BRIDGE: &str = "bridge";
 
 pub struct Network {
@@ -46,8 +46,8 @@ impl Network {
         format!("{}-{machine}", self.name)
     }
 
-    /// Returns the words to put before a command to run it on a machine, counted from 1. The prefix execs the command, so the
-    /// process id is the command's.
+    /// Returns the words to put before a command to run it on a machine. Machines are counted from 1. The prefix execs the command,
+    /// so the started process has the command's process id.
     pub fn on(&self, machine: usize) -> Vec<String> {
         let network = format!("--net=/run/netns/{}", self.namespace(machine));
         let script = format!("hostname {}; exec \"$@\"", host_name(machine));
@@ -74,7 +74,7 @@ impl Network {
         command
     }
 
-    /// Connects a machine with the others, or cuts it off.
+    /// Connects a machine to the other machines, or disconnects it.
     pub fn connect(&self, machine: usize, is_connected: bool) {
         let state = if is_connected { "up" } else { "down" };
         ip(&["-n", &self.namespace(0), "link", "set", &format!("port{machine}"), state]);

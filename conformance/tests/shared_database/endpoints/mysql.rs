@@ -58,7 +58,7 @@ async fn default_users_log_in(database: &Database) {
 async fn the_size_follows_the_data(database: &Database) {
     const VALUE_BYTES: usize = 1 << 20;
     let server = works(database, on(&database.endpoint_of("growing"))).await;
-    // InnoDB measures a table when enough of its rows have changed.
+    // InnoDB updates a table's size statistics only when enough of its rows have changed.
     for number in 0..5 {
         kv(&server).await.put(put(&number.to_string(), VALUE_BYTES)).await.unwrap();
     }
@@ -105,7 +105,7 @@ async fn mariadb_is_used_with_its_plugins_and_whatever_its_settings_are() {
     settings_change_no_answer(database, "sql_mode = 'ORACLE,EMPTY_STRING_IS_NULL'").await;
 }
 
-/// This user has the privilege to write despite `read_only`, but such a write would exist only on a replica.
+/// The test's user has the privilege to write despite `read_only`, but such a write would exist only on a replica.
 async fn a_read_only_server_is_waited_for(database: &Database) {
     let logins = || database.administer("SHOW GLOBAL STATUS LIKE 'Com_show_variables'").unwrap();
     let count = |line: String| line.split_whitespace().last().unwrap().parse::<u64>().unwrap();

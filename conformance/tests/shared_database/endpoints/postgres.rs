@@ -144,7 +144,7 @@ async fn time_limits_of_the_database_do_not_end_a_start() {
         database.administer("CREATE DATABASE impatient").unwrap();
         let endpoint = database.endpoint_of("impatient");
         drop(works(database, on(&(endpoint.clone() + "&options=-c%20bytea_output%3Descape"))).await);
-        // Every read of the rows now takes longer than the limits.
+        // Every read of the rows now takes longer than the database's time limits.
         let slow = "ALTER TABLE kine_rows RENAME TO slow_rows;
             CREATE VIEW kine_rows AS SELECT * FROM slow_rows WHERE (SELECT pg_sleep(1.1)) IS NOT NULL";
         database.sql("impatient", slow).unwrap();

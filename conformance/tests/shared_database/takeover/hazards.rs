@@ -1,4 +1,4 @@
-//! Takeovers that could lose a write, or serve an empty store.
+//! Tests cases in which taking over a Go kine's database could lose a write, or serve an empty store.
 
 use std::process::{Command, Stdio};
 
@@ -15,7 +15,7 @@ use super::{empty_table, types};
 use crate::refusals::refusal;
 use crate::{flavor, on};
 
-/// A table of kine with one key.
+/// Returns SQL that creates the Go kine's table with one key.
 fn table(engine: Engine) -> String {
     empty_table(engine, types(engine)[1]) + &insert(1, "kine")
 }
@@ -142,14 +142,15 @@ async fn write_during_takeover(engine: Engine) {
     assert!(error.contains("its table has changed during the takeover"), "{error}");
     assert_eq!(database.sql("racing", "DROP TRIGGER late; SELECT COUNT(id) FROM kine").unwrap(), "2");
 
-    // The state after a crash between the renaming and the comparison.
+    // Recreate the state after a crash between the renaming of the Go kine's table and the comparison that detects late writes.
     let crashed =
         "RENAME TABLE kine TO kine_before_takeover; CREATE TABLE kine (reserved INTEGER PRIMARY KEY)";
     database.sql("racing", crashed).unwrap();
     assert_eq!(count(engine, &endpoint).await, 2);
 }
 
-/// The binlog cache limit stands in for the transaction size limit of Group Replication, which would take long to start.
+/// The test uses the limit of the binlog cache in place of Group Replication's limit on the size of a transaction, because Group
+/// Replication would take long to start.
 #[tokio::test]
 async fn a_table_larger_than_a_transaction_of_mysql_is_taken_over() {
     if !Engine::Mysql.is_available() {
