@@ -1,10 +1,11 @@
-//! Reads the releases of the programs that k0s runs from the file with the versions that `cargo xtask upstream` builds.
+//! Reads the releases of the programs that k0s runs from `upstream/versions.toml`, which lists what `cargo xtask upstream` builds.
 
 use std::{env, fs};
 
 const VERSIONS: &str = "../upstream/versions.toml";
 const IN_BUNDLE: &str = "K0S_IN_BUNDLE";
-/// A minor release of that file, or the full version of programs that others have built.
+/// This environment variable selects Kubernetes: a minor release from `versions.toml`, or the full version of
+/// programs that were built elsewhere.
 const KUBERNETES: &str = "K0S_KUBERNETES";
 
 fn main() {
@@ -13,7 +14,8 @@ fn main() {
     let number =
         versions.lines().find_map(|line| line.strip_prefix("number = ")).expect("the table k0s has it");
     println!("cargo::rustc-env=K0S_NUMBER={number}");
-    // For `k0s fetch`. A bundle has its programs inside, and must not depend on where it was built.
+    // `k0s fetch` needs the source directory. A bundle (the self-contained k0s binary) has its programs inside, and must not depend
+    // on where it was built.
     println!("cargo::rerun-if-env-changed={IN_BUNDLE}");
     let package = env::var("CARGO_MANIFEST_DIR").ok().filter(|_| env::var_os(IN_BUNDLE).is_none());
     println!("cargo::rustc-env=K0S_SOURCE_DIR={}", package.unwrap_or_default());

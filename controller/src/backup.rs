@@ -72,7 +72,7 @@ pub(crate) use unpack::unpack;
 
 /// Snapshot of the datastore.
 pub(crate) const ETCD_SNAPSHOT: &str = "etcd-snapshot.db";
-/// Database of kine, in archives of upstream's clusters on SQLite.
+/// The SQLite database of kine, which archives of upstream k0s contain if the cluster ran on SQLite.
 const KINE_DATABASE: &str = "kine-state-backup.db";
 const CONFIGURATION: &str = "k0s.yaml";
 pub(crate) const KEYS: &str = "pki";
@@ -80,7 +80,7 @@ pub(crate) const KEYS: &str = "pki";
 const SHARED: [&str; 4] = ["manifests", "images", "helmhome", "charts"];
 /// Directories whose changes are uploaded between two archives.
 const CHANGING: [&str; 3] = [KEYS, "manifests", "charts"];
-/// A marker file. A restore whose data may be newer than its files leaves it in each stack (a directory in `manifests`), and in
-/// `helmhome` for the charts. While the marker exists, k0s does not change the objects of that stack or those charts. It is
-/// removed when the objects agree with the files.
+/// The name of a marker file. If a restore's data may be newer than its files, the restore leaves the marker in each stack (a
+/// directory in `manifests`), and in `helmhome` for the charts. While the marker exists, k0s does not change the objects of that
+/// stack or those charts. The marker is removed when the objects agree with the files.
 pub(crate) const UNCONFIRMED: &str = ".restored";

@@ -197,7 +197,7 @@ enum Command {
     },
 }
 
-/// Flags that name the directories of a controller. They may stand before a subcommand, too.
+/// Flags that name the directories of a controller. They may also be given before a subcommand.
 #[derive(Debug, Clone, Args)]
 struct PathFlags {
     #[arg(long, global = true, value_name = "DIR", help = format!("Directory of the cluster's data, keys and logs [default: {}]", paths::DEFAULT_DATA_DIR))]
@@ -282,7 +282,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
-    // Arguments of kubectl and ctr keep their order.
+    // Do not reorder the arguments of kubectl and ctr, because they are passed on to these programs.
     let is_passed_on = kubectl::own_arguments(&arguments).or(ctr::own_arguments(&arguments)).is_some();
     let arguments = if is_passed_on { arguments } else { usage::command_first(arguments) };
     if let Some(kubectl_arguments) = kubectl::own_arguments(&arguments) {
@@ -380,7 +380,8 @@ fn long_running(node: impl Future<Output = Result<(), NodeError>>) -> anyhow::Re
     /// Decoding a CustomResourceDefinition recurses with large stack frames. Without optimization, the default of 2 MiB is too
     /// small for k0s's own definitions. Only the pages that are used take memory.
     const STACK_BYTES: usize = 16 << 20;
-    // Two threads, so that the status and the supervision can answer while one is busy. The datastore has its own threads.
+    // Use two threads, so that status requests and the supervision of components continue while one thread is busy. The datastore
+    // has its own threads.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_stack_size(STACK_BYTES)
@@ -388,7 +389,7 @@ fn long_running(node: impl Future<Output = Result<(), NodeError>>) -> anyhow::Re
         .thread_keep_alive(Duration::MAX)
         .build()
         .context("cannot start the async runtime")?;
-    // Start one blocking thread now, and keep it. Without any, tokio panics when the system refuses to start a thread.
+    // Start one blocking thread now, and keep it. If the pool has no thread and the system refuses to start one, tokio panics.
     runtime.spawn_blocking(|| ());
     let ended = runtime.block_on(node);
     // An interrupted start may have left a thread that still reads the database. The process does not wait for it.
@@ -525,7 +526,7 @@ mod tests {
                 shown(&format!("{command} --kubelet-extra-args --node-ip=10.0.0.2 -d")),
                 shown(&format!("{command} -d --kubelet-extra-args=--node-ip=10.0.0.2"))
             );
-            // Two spaces are an empty argument.
+            // Two spaces in a row stand for an empty argument.
             let empty = "--cri-socket= --token-file  --labels= --taints= --kubelet-root-dir= --logging=";
             assert_eq!(shown(&format!("{command} {empty}")), shown(command));
             parsed(&format!("{command} --cidr-range 10.96.0.0/12 --taints=key")).unwrap();

@@ -1,8 +1,8 @@
 //! The paths and types that earlier releases have made public, implemented on top of the current code.
 //!
-//! Invariant: k0s itself never uses anything from here. A module that still has its released name re-exports its child of this
-//! module, and `lib.rs` re-exports the others. A released (*frozen*) type is converted to its current private (*living*)
-//! successor by `to_living`, and back by `of`.
+//! Invariant: k0s itself never uses anything from here. If a released module still exists under its name, it re-exports the
+//! module of the same name below `compat`. `lib.rs` re-exports the other modules. A released (*frozen*) type is converted to its
+//! current private (*living*) successor by `to_living`, and back by `of`.
 //! `xtask/api/promised/controller.txt` lists what must keep working.
 
 pub mod backup;

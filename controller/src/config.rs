@@ -207,7 +207,7 @@ pub enum LoadError {
     Document { origin: Source, source: DocumentError },
     #[error("the configuration from {origin} is not valid")]
     Invalid { origin: Source, source: Problems },
-    /// There is no file, so the flags are wrong.
+    /// The configuration is invalid, and since there is no file, the flags are the cause.
     #[error("invalid command-line flags")]
     Flags { source: Problems },
 }
@@ -321,10 +321,11 @@ impl K0sConfig {
         document
     }
 
-    /// This controller's configuration with the cluster-wide part of a `ClusterConfig` object.
+    /// Returns this controller's configuration, combined with the cluster-wide part of a `ClusterConfig` object.
     ///
     /// # Errors
-    /// If the result breaks a rule, as a file could. Parts that belong to each controller are not read from the object.
+    /// If the result breaks one of the rules for a configuration file. Settings that belong to each controller are not read from
+    /// the object.
     pub fn with_cluster_wide(&self, object: &Value, data_dir: &Path) -> Result<LoadedConfig, Problems> {
         let mut report = Report::default();
         let config = cluster_wide::merged(self, object, &mut report);
@@ -333,7 +334,7 @@ impl K0sConfig {
         Ok(LoadedConfig { warnings: report.into_warnings()?, config, file: None })
     }
 
-    /// The object for the API: the cluster-wide part, as far as it differs from the defaults.
+    /// Returns the ClusterConfig object for the API. It has the cluster-wide settings that differ from the defaults.
     pub fn to_cluster_wide(&self) -> Value {
         cluster_wide::object(self)
     }
@@ -347,8 +348,8 @@ impl K0sConfig {
         document::write(config.as_object().expect("a section is written as a mapping"))
     }
 
-    /// Returns YAML with only the fields that differ from the defaults on `host`, so that another host that reads it uses its own
-    /// addresses. It contains secrets if the configuration does.
+    /// Returns YAML with only the fields that differ from the defaults on `host`. Another host that reads the YAML therefore uses its
+    /// own addresses. The YAML contains secrets if the configuration does.
     pub fn to_portable_yaml(&self, host: &HostAddresses) -> String {
         let default = Self::default_on(host).write();
         let changed = cluster_wide::without_defaults(&self.write(), &default).unwrap_or_default();
@@ -390,7 +391,7 @@ impl ClusterSpec {
         self.network.primary_address_family.unwrap_or(detected)
     }
 
-    /// Every name that the user gave for the API, the virtual addresses among them.
+    /// Returns every name that the user gave for the API, including the virtual IP addresses.
     pub fn api_names(&self) -> Vec<String> {
         let mut names = self.api.names();
         let shared = self.network.virtual_addresses();

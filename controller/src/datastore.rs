@@ -101,7 +101,7 @@ pub(crate) struct StoreOptions<'a> {
     pub paths: &'a Paths,
     pub accounts: &'a Accounts,
     pub member_name: &'a str,
-    /// This controller's place in the raft group, if it has just joined.
+    /// This controller's member id and the other data that it needs to start in the raft group, if it has just joined.
     pub place: Option<Place>,
     /// A datastore in a PostgreSQL or MySQL database reports its health here.
     pub health: SqlHealth,
@@ -194,11 +194,12 @@ pub fn database(
     })
 }
 
-/// Creates a raft group with this controller as its only member. The ids contain a random number, because a machine that has
-/// lost its log must not return as the same member: it would break the promises that it has made to the others.
+/// Creates a raft group with this controller as its only member. The cluster id and the member id contain a random number. A
+/// machine that has lost its log must not return as the same member, because it would break the promises that it has made to
+/// the other members.
 fn found(paths: &Paths, name: &str, peer_url: &str) -> Result<RaftStart, FileError> {
     let path = paths.database_dir().join(FOUNDING);
-    // If an earlier attempt was interrupted, reuse its number, from which the ids in the existing log were derived.
+    // If an earlier attempt was interrupted, reuse its random number, because the ids in the existing log were derived from it.
     if !log_dir(paths).exists() || !path.exists() {
         let number = format!("{:032x}\n", rand::random::<u128>());
         files::replace(&path, number.as_bytes(), Access::new(FILE_MODE))?;
@@ -221,7 +222,7 @@ fn log_dir(paths: &Paths) -> PathBuf {
 /// Determines the data directory's relation to a cluster.
 pub fn standing(datastore: &config::Datastore, paths: &Paths) -> Result<Standing, DatastoreError> {
     let config::Datastore::Raft { .. } = datastore else {
-        // A shared database has no record of this controller, so only the keys in `pki` show that it belongs to a cluster.
+        // A shared database has no record of this controller, so only the keys in `pki` show that the controller belongs to a cluster.
         let has_keys = ["ca.crt", "ca.key", "sa.key"].iter().all(|file| paths.pki(file).exists());
         return Ok(if has_keys { Standing::Belongs } else { Standing::New });
     };
@@ -230,7 +231,7 @@ pub fn standing(datastore: &config::Datastore, paths: &Paths) -> Result<Standing
         let reason = fs::read_to_string(&left).map_err(FileError::on("read", &left))?;
         return Ok(if reason == NEVER_JOINED { Standing::NeverJoined } else { Standing::Left });
     }
-    // Until the outcome of a move's switch is known, the new member's files are in a separate directory.
+    // Until it is known whether a move has switched to the new store, the new member's files are in a separate directory.
     if Moves::read(paths)?.switch.is_some() {
         return Ok(Standing::Belongs);
     }
@@ -244,7 +245,8 @@ pub fn standing(datastore: &config::Datastore, paths: &Paths) -> Result<Standing
     })
 }
 
-/// Marks the data directory as joining a cluster. First removes the files of an earlier attempt that the others have given up on.
+/// Marks the data directory as joining a cluster. First removes the files of an earlier attempt that the other members have
+/// given up on.
 pub fn mark_joining(datastore: &config::Datastore, paths: &Paths) -> Result<(), DatastoreError> {
     let config::Datastore::Raft { .. } = datastore else { return Ok(()) };
     if standing(datastore, paths)? == Standing::NeverJoined {

@@ -1,8 +1,8 @@
 //! `k0s` itself: the command line, the control plane, and the operations on a cluster.
 //!
 //! `docs/internals/architecture.md` describes each module and its layer. Everything that any node needs (paths, files, processes,
-//! status, log) is in the crate `worker`, and the datastore is in the crate `kine-rs`. New items are private. The `compat` module
-//! keeps the items working that earlier releases made public.
+//! status, log) is in the crate `worker`, and the datastore is in the crate `kine-rs`. New items are private. Earlier releases
+//! made some items public, and the `compat` module keeps those items working.
 
 pub mod backup;
 pub mod cli;

@@ -67,11 +67,11 @@ use crate::datastore::{InUse, existing};
 use crate::operation::move_record::{Board, MoveRecord};
 use crate::os::failure_log::FailureLog;
 
-/// Time that a start waits for the record of the last move. Starting without it is safe with an external etcd, because one
-/// that the cluster has left is fenced against writes.
+/// How long a start waits for the record of the last move. With an external etcd, it is safe to start without the record: if the
+/// cluster has left that etcd, the etcd refuses all writes.
 const FIRST_LOOK_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// The longest pause between two attempts to read the record. An external etcd that keeps refusing k0s logs each attempt.
+/// The longest pause between two attempts to read the record. It is long, because an external etcd logs each refused attempt.
 const LOOK_AGAIN_MAX: Duration = Duration::from_secs(300);
 /// Time for the requests in flight to finish when the clients' connections are closed.
 const DRAIN_WITHIN: Duration = Duration::from_secs(2);
@@ -82,14 +82,14 @@ pub struct Keeper {
     store: Store,
     /// The new store, during a move.
     new: NewStore,
-    /// Runs the member of upstream's etcd.
+    /// The process group that runs the member of upstream's etcd.
     etcd: Group,
     published: watch::Sender<InUse>,
     unfinished: Reporter,
 }
 
 impl Keeper {
-    /// When this returns, kube-apiserver can connect.
+    /// Starts the datastore. When this returns, kube-apiserver can connect.
     pub async fn start(
         site: Site,
         place: Option<Place>,
@@ -127,8 +127,8 @@ impl Keeper {
             published,
             unfinished: Reporter::new("datastore"),
         };
-        // No move begins without every member of a raft group. But a move away from a database server or an external etcd may
-        // have begun without this controller, so end a move in flight, and follow one that has switched.
+        // A move away from a raft group needs all members. But a move away from a database server or an external etcd may
+        // have begun without this controller. End such a move if it is in flight, or change to its new store if it has switched.
         if !keeper.site.is_local()? {
             let board = Board::of(keeper.store.channel());
             if let Ok(Ok(Some(record))) = timeout(FIRST_LOOK_WITHIN, board.record()).await
@@ -149,7 +149,8 @@ impl Keeper {
         Ok(keeper)
     }
 
-    /// Changes to the store that the cluster moved to while this controller was down. Otherwise fails with the operator's remedy.
+    /// Changes to the store that the cluster moved to while this controller was down. If that is not possible, fails with an error
+    /// that tells the operator what to do.
     async fn follow_late(&mut self, record: &MoveRecord) -> Result<()> {
         match recovery::follow_late(&mut self.site, &mut self.store, record).await {
             Ok(true) => {}

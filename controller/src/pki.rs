@@ -117,7 +117,7 @@ impl PairFiles {
         PkiError::Unusable { path: if is_of_key { &self.key } else { &self.certificate }.clone(), source }
     }
 
-    /// Writes the key first, because the next start can make the certificate for a key that has none.
+    /// Writes the key before the certificate, because after a crash the next start can make a missing certificate from the key.
     fn write(&self, pair: &CertifiedKey, accounts: &Accounts, owners: PairOwners) -> Result<(), FileError> {
         let key = Access::owned_by(SECRET_MODE, accounts.owner(owners.key));
         files::ensure(&self.key, pair.key.as_bytes(), key)?;

@@ -166,8 +166,8 @@ pub(crate) fn of_control_plane(config: &K0sConfig, facts: &Facts) -> Plan {
     Plan { stages, ports, overridden }
 }
 
-/// Returns the external address if the `kubernetes` service points to it instead of the API server's own address. `cluster` then
-/// maintains the service's endpoints.
+/// Returns the external address if the `kubernetes` service points to that address instead of the API server's own address.
+/// The module `cluster` then maintains the service's endpoints.
 pub(crate) fn reconciled_endpoint<'a>(
     config: &'a K0sConfig,
     disabled: &BTreeSet<Disableable>,

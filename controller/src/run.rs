@@ -69,7 +69,7 @@ pub(crate) async fn controller(options: &ControllerOptions) -> Result<(), NodeEr
 /// changed.
 fn finish(ended: Result<(), NodeError>, lock: RuntimeLock, paths: &Paths) -> Result<(), NodeError> {
     let installed = guard::announced(paths);
-    // Remove the file that announces a k0s that can restart. An earlier release that runs next may not be able to.
+    // Remove the file that tells commands that this k0s can restart itself. An earlier release may run next, and may lack that ability.
     std::fs::remove_file(paths.installed_as()).ok();
     lock.retire()?;
     match (ended, installed) {

@@ -18,7 +18,7 @@ use crate::backup::history::api_server::{
 };
 use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
 
-/// kube-controller-manager creates this account. Until then, no pod is admitted.
+/// kube-controller-manager creates this service account. No pod is admitted until the account exists.
 const DEFAULT_ACCOUNT: &str = "/api/v1/namespaces/default/serviceaccounts/default";
 
 pub struct Sandbox {

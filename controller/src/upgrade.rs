@@ -92,8 +92,8 @@ impl Installed {
         self.beside(".", "download")
     }
 
-    /// The binary on trial. After the trial it also keeps this name until the next start, because the new k0s reads its embedded
-    /// programs from it.
+    /// The path of the new binary during its trial. After the trial, the binary also keeps this name until the next start, because
+    /// the new k0s reads its embedded programs from this path.
     fn on_trial(&self) -> PathBuf {
         self.beside(".", "trial")
     }
@@ -102,7 +102,7 @@ impl Installed {
         self.beside("", "previous")
     }
 
-    /// The binary that the last rollback has replaced. It may be the only one that can restore the upgrade's backup in place.
+    /// The binary that the last rollback has replaced. It may be the only binary that can restore the upgrade's backup in place.
     pub(crate) fn rolled_back(&self) -> PathBuf {
         self.beside("", "rolled-back")
     }
@@ -159,7 +159,7 @@ fn has_same_content(first: &Path, second: &Path) -> Result<bool, FileError> {
 pub struct Wanted {
     pub source: Source,
     pub sha256: Option<String>,
-    /// `None` accepts any release that may follow the running one.
+    /// The expected release. `None` accepts any release that may follow the running one.
     pub version: Option<String>,
 }
 
@@ -184,8 +184,11 @@ impl Upgrade {
         let paths = fetcher.paths;
         let lock = lock(&installed)?;
         if let Some(UpgradeRecord { state: UpgradeState::Trial, starts, .. }) = UpgradeRecord::read(paths)? {
-            let remedy =
-                if starts == 0 { "start or restart k0s to begin the trial" } else { "wait until the trial ends" };
+            let remedy = if starts == 0 {
+                "start or restart k0s to begin the trial"
+            } else {
+                "wait until the trial ends"
+            };
             return Err(UpgradeError::Refused(format!(
                 "another upgrade is on trial: {remedy}, or cancel the upgrade with `k0s upgrade --rollback`"
             )));
@@ -217,8 +220,8 @@ impl Upgrade {
         Ok(upgrade)
     }
 
-    /// True if the new binary is identical to the installed one. A trial would then replace the previous binary and its backup,
-    /// which a rollback needs, by copies of the current release.
+    /// True if the new binary is identical to the installed one. A trial of it would overwrite the previous binary and its backup
+    /// with copies of the current release, and a rollback needs those two files.
     pub(crate) fn is_installed(&self) -> bool {
         self.is_installed
     }
@@ -276,8 +279,8 @@ impl Drop for Upgrade {
     }
 }
 
-/// Fails if this machine is in the middle of a rotation of keys. This is for callers that have not passed the gate: a program
-/// that uses this crate, and a machine whose Plan is led by an earlier release.
+/// Fails if this machine is in the middle of a rotation of keys. This is for callers that have not asked `operation::gate`:
+/// a program that uses this crate, and a machine whose Plan is led by an earlier release.
 pub(crate) fn refuse_own_rotation(paths: &Paths) -> Result<(), UpgradeError> {
     if paths.pki(crate::pki::journal::FILE).exists() {
         return Err(UpgradeError::Refused(

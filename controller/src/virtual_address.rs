@@ -26,8 +26,8 @@ use worker::host::paths::Paths;
 use crate::config::{Cidr, ClusterSpec};
 use crate::kubernetes::reconcile::Driver;
 
-/// Time for the proxy's connections to close while their address still exists. Once the address is gone, a client would notice
-/// only by its own timeout.
+/// Time for the proxy's connections to close while their address still exists. Once the address is gone, a client would
+/// notice the lost connection only by its own timeout.
 const CLOSED_WITHIN: Duration = Duration::from_millis(20);
 
 pub(crate) const SEVERAL_HOLDERS: &str = "give the controllers the same vrrpInstances, and let VRRP (IP protocol 112) pass between them; without multicast, set unicastPeers";
@@ -82,7 +82,8 @@ impl Holders {
 }
 
 impl VirtualAddresses {
-    /// Starts nothing if the configuration has no virtual address. Errors are reported as problems, and the work is retried.
+    /// Starts nothing if the configuration has no virtual address. Errors are reported as problems in the status, and the failed
+    /// step is retried.
     pub(crate) fn start_on(
         spec: &ClusterSpec,
         paths: &Paths,

@@ -1,4 +1,4 @@
-//! Takes the archives of a series, and triggers the deletion of old files.
+//! Takes the archives of a series (the backups that one process writes), and triggers the deletion of old files.
 //!
 //! Invariant: the target and the datastore alone determine what is due, so any controller can continue after one is killed.
 
@@ -29,21 +29,23 @@ use crate::operation::rotation_record::RotationStore;
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// Pause between two checks of the clock, the files and the records.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Interval at which the archiver checks that this series still owns the target, and that the newest archive is still there.
+/// Interval at which the archiver checks that this series still owns the backup target, and that the newest archive is still there.
 const OWNER_EVERY: Duration = Duration::from_secs(60);
-/// The target is searched for missing files this often.
+/// Interval at which the backup target is checked for missing files.
 const SURVEY_EVERY: Duration = Duration::from_secs(3600);
-/// Time that an original cluster has to take the target back from a copy of itself. The copy deletes nothing meanwhile.
+/// If a copy of a cluster has taken over the backup target, the original cluster has this much time to take the target back. The
+/// copy deletes nothing meanwhile.
 const PROBATION: Duration = Duration::from_secs(150);
-/// Without `continuous`, the delay between a change of a file and the next archive, because further changes often follow.
+/// The delay between a change of a file and the next archive, if `continuous` is off. Further changes often follow the first one.
 const FILES_AFTER: Duration = Duration::from_secs(10);
-/// A new series begins after this time, so that a bucket which expires old files always keeps the newest link.
+/// A new series begins after this time. So even a bucket that expires old files always has the newest link (the
+/// empty file that begins a series).
 const SERIES_MAX: Duration = Duration::from_hours(24);
 
 struct Archiver<'a> {
     term: &'a Term<'a>,
     in_charge: &'a InCharge,
-    /// An archive that was uploaded but could not be written to the backup record, for example because the datastore is full.
+    /// An archive that was uploaded, but could not be noted in the backup record, for example because the datastore is full.
     unrecorded: Option<Saved>,
     files: Files,
     files_differ_since: Option<Instant>,
@@ -51,7 +53,7 @@ struct Archiver<'a> {
     due: Timestamp,
     survey_at: Instant,
     owner_at: Instant,
-    /// The deadline of the work in progress. A deadline counts as met when it is replaced.
+    /// The deadline of the work in progress. Replacing it with the next deadline marks that work as finished.
     deadline: Deadline,
 }
 
@@ -95,7 +97,7 @@ fn round_deadline() -> Deadline {
     Deadline::new("the check of the backup target", TARGET_WITHIN)
 }
 
-/// Returns the time at which the lineage's newest series needs its next archive, or `None` if it needs an archive now.
+/// Returns the time at which the cluster's newest series needs its next archive, or `None` if it needs an archive now.
 pub fn next_due(
     lineage: &Lineage,
     saved: &Saved,
@@ -171,10 +173,10 @@ impl Archiver<'_> {
                         saved = new;
                         self.due = schedule.next_after(Timestamp::now()).unwrap_or(Timestamp::MAX);
                     }
-                    // The target may be full, so old files are deleted all the same.
+                    // Delete old files even after this error, because a full target may have caused it.
                     Err(error) => outcome = Err(error),
                 }
-                // Even a failed attempt can take long, and an archive may have been pinned or lost meanwhile.
+                // List the target again: even a failed attempt can take long, and an archive may have been pinned or lost meanwhile.
                 catalog = match Catalog::read(&target, Detail::Outline).await {
                     Ok(present) => present,
                     Err(error) => return outcome.and(Err(error)),

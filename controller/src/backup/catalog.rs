@@ -1,4 +1,4 @@
-//! The listing of a target, sorted into the lineage of each cluster.
+//! The list of files in a backup target, sorted by cluster and by series (the files that one process has written).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,9 +10,9 @@ use super::target::Target;
 
 #[derive(Debug, Default)]
 pub struct Catalog {
-    /// The lineage of each cluster, by the cluster's identity.
+    /// The lineage (all series, in their order) of each cluster, by the cluster's identity.
     pub clusters: BTreeMap<String, Lineage>,
-    /// Names of the pinned archives.
+    /// Names of the archives that are pinned, which protects them from deletion.
     pub pins: BTreeSet<String>,
     /// Other files at the top level of the target, such as manual archives from `k0s backup`.
     pub others: Vec<Stored>,
@@ -20,7 +20,7 @@ pub struct Catalog {
     pub foreign: Vec<Stored>,
 }
 
-/// The detail in which files of changes are listed. A busy cluster writes 30,000 of them a day.
+/// How detailed the listing of the files of changes is. A busy cluster writes 30,000 such files a day.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detail {
     EachFile,
@@ -28,7 +28,7 @@ pub enum Detail {
     Outline,
 }
 
-/// The user's choice among several histories.
+/// The archive or the series that the user has chosen, if the target has several histories.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Choice<'a> {
     pub archive: Option<&'a str>,
@@ -67,7 +67,7 @@ impl Listing {
         } else if let Some(files) = Archive::parse(FILES, &file) {
             self.of(files.series.clone()).files.push(files);
         } else if let Some(link) = Link::parse(&file.name) {
-            // An upload that seemed to fail may have arrived as well as its retry. Keep the newer link.
+            // An upload that seemed to fail may have arrived, and so may its retry. The series then has two links, so keep the newer one.
             let known = &mut self.of(link.series.clone()).link;
             *known = known.take().filter(|known| known.time > link.time).or(Some(link));
         } else if let Some(archive) = file.name.strip_prefix(PINS) {
@@ -94,7 +94,7 @@ impl Listing {
         gaps
     }
 
-    /// Adds the file only if it contains revisions that are missing in a gap.
+    /// Adds the file only if it contains some of the missing revisions in `gaps`.
     fn fill(&mut self, gaps: &Gaps, file: Stored) {
         let fills = |changes: Changes| {
             let mut gaps = gaps.get(&changes.series).into_iter().flatten();
@@ -135,12 +135,12 @@ fn sort(changes: &mut Vec<Changes>, detail: Detail) {
 impl Catalog {
     pub async fn read(target: &Target, detail: Detail) -> io::Result<Catalog> {
         let mut listing = Listing::new(detail);
-        // List the links last, so that every series whose files were listed also has its link.
+        // List the links (the files that begin a series) last, so that every series whose files were listed also has its link.
         for folder in ["", CHANGES, FILES, PINS, LINKS] {
             target.list(folder, |name, size| listing.add(Stored { name, size })).await?;
         }
-        // A directory's listing can miss a file that is written meanwhile, and still have a later one. A second listing has every
-        // file that is older than the newest file of the first.
+        // A directory listing can miss a file that is written during the listing, and still include a later file. A second listing
+        // includes every file that is older than the newest file of the first listing.
         let gaps = listing.gaps();
         if !gaps.is_empty() {
             target.list(CHANGES, |name, size| listing.fill(&gaps, Stored { name, size })).await?;
@@ -154,7 +154,7 @@ impl Catalog {
         listing.finish()
     }
 
-    /// Returns the lineage of the chosen cluster, or of the only cluster. The lineage has at least one archive.
+    /// Returns all series (the lineage) of the chosen cluster, or of the only cluster. The lineage has at least one archive.
     pub fn lineage(&self, choice: Choice<'_>) -> Result<&Lineage, String> {
         let is_chosen = |lineage: &&Lineage| {
             lineage.archives().any(|(_, archive)| choice.archive.is_none_or(|name| archive.file.name == name))

@@ -111,6 +111,8 @@ pub fn read(file: &Changes, compressed: impl Read) -> io::Result<Vec<Revision>> 
         == (&file.series, file.first, Some(file.last))
     {
         true => Ok(revisions),
-        false => Err(io::Error::new(io::ErrorKind::InvalidData, "the changes in the file do not match its name")),
+        false => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "the changes in the file do not match its name"))
+        }
     }
 }

@@ -18,18 +18,20 @@ use crate::config::BackupSpec;
 use crate::datastore::client::Client;
 use crate::os::failure_log::FailureLog;
 
-/// The subject under which problems with backups are reported.
+/// The subject under which `k0s status` reports problems with backups.
 pub const SUBJECT: &str = "backup";
 const OF_CHANGES: &str = "continuous backup";
-/// Work on the target that takes longer is reported as overdue. A directory on a network file system can hang without an error.
+/// An operation on the backup target is reported as overdue if it takes longer than this. A directory on a network file system
+/// can hang without an error.
 pub const TARGET_WITHIN: Duration = Duration::from_secs(120);
 /// Like `TARGET_WITHIN`, for the work that grows with the cluster or the target: writing an archive, and deleting old files.
 pub const BULK_WITHIN: Duration = Duration::from_secs(3600);
 const SHARE_EVERY: Duration = Duration::from_secs(2);
-/// Pauses between two writes of the backup record: when only the newest saved state has changed, and when only the uptime has.
+/// The pause between two writes of the backup record, if only the newest saved state has changed. `UPTIME_EVERY` is the pause if
+/// only the uptime has changed.
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 const UPTIME_EVERY: Duration = Duration::from_secs(600);
-/// An archive counts as dated in the future only beyond this margin. The controllers' clocks differ by less.
+/// An archive counts as dated in the future only if it is ahead by more than this. The controllers' clocks differ by less.
 const FUTURE_MIN: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
@@ -38,8 +40,8 @@ pub struct Condition {
     is_continuous: bool,
     pub report: Report,
     pub uptime: Duration,
-    /// When the oldest unsent change arrived: `collected` among the changes in no file yet, `in_flight` in the
-    /// file being uploaded.
+    /// The arrival time of the oldest unsent change. `collected` covers the changes that are not in a file yet, and `in_flight`
+    /// covers the file that is being uploaded.
     pub collected: Option<Instant>,
     pub in_flight: Option<Instant>,
 }
@@ -100,7 +102,7 @@ impl InCharge {
         Failure(Reporter::new(subject), format!("cannot save {what} to {}", self.target))
     }
 
-    /// Notes that the recorder has stopped. The reported lag grows until it runs again.
+    /// Notes that the upload of changes has stopped. The reported lag grows until the upload resumes.
     pub fn pause(&self) {
         self.note(|now| now.collected = now.in_flight.take().or(now.collected).or(Some(Instant::now())));
     }
@@ -150,7 +152,7 @@ fn reach(lineage: &Lineage, is_continuous: bool) -> Option<Reach> {
     let own = lineage.own_archives().collect::<Vec<_>>();
     let line = lineage.line(head);
     let newest = lineage.chain_from(*own.last()?);
-    // The newest archive may be ahead of the changes.
+    // The newest archive may have a later revision than the uploaded changes.
     let sent = line.last_changes().map_or(0, |file| file.last);
     let unbroken =
         line.archives().find(|archive| lineage.chain(head, archive, Point::Newest).end().1 >= sent);
@@ -210,7 +212,8 @@ impl Monitor {
                 return std::future::pending().await;
             }
         };
-        let mut failures = FailureLog::new("cannot share the state of the backups with the other controllers");
+        let mut failures =
+            FailureLog::new("cannot share the state of the backups with the other controllers");
         loop {
             failures.note(self.exchange(&datastore, &mut of_other, &mut written).await);
             sleep(SHARE_EVERY).await;
@@ -251,7 +254,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// Waits a few seconds at most until the last changes have reached the target. Called before k0s stops.
+    /// Waits until the last changes have reached the target, but for a few seconds at most. Called before k0s stops.
     pub async fn until_sent(&self) {
         const WITHIN: Duration = Duration::from_secs(5);
         const LOOK_EVERY: Duration = Duration::from_millis(50);

@@ -79,10 +79,10 @@ impl Identities {
             Err(DecryptError::NoMatchingKeys) if self.keys.is_empty() => {
                 refused("it is encrypted: name the file with its private key in --identity")
             }
-            Err(DecryptError::NoMatchingKeys) => {
-                refused("no key of --identity can decrypt it: add the private key for the spec.backup.encryptTo that was set when the \
-                    backup was taken")
-            }
+            Err(DecryptError::NoMatchingKeys) => refused(
+                "no key of --identity can decrypt it: add the private key for the spec.backup.encryptTo that was set when the \
+                    backup was taken",
+            ),
             Err(DecryptError::Io(error)) => Err(error),
             Err(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "its encryption is damaged")),
         }

@@ -1,4 +1,4 @@
-//! Prepares a restore from a [`Chain`]: an archive in a target, and the changes that follow it. Blocks.
+//! Prepares a restore from a [`Chain`]: an archive in a backup target, and the changes that follow it. Blocks.
 
 use std::io::{self, Read, Seek};
 
@@ -72,7 +72,8 @@ pub fn fetch<'a>(
     Ok((restore, reached))
 }
 
-/// Downloads the archive of newer files to a temporary file, so that this download need not wait for that of the main archive.
+/// Downloads the archive with the newer configuration and manifests to a temporary file, so that this download need not wait for
+/// the download of the main archive.
 fn download(reader: &Reader, files: &Archive, paths: &Paths) -> anyhow::Result<std::fs::File> {
     let made = std::fs::create_dir_all(&paths.data_dir).and_then(|()| tempfile::tempfile_in(&paths.data_dir));
     let mut copy = made.with_context(|| format!("cannot write to {}", paths.data_dir.display()))?;

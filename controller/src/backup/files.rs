@@ -23,8 +23,8 @@ use super::{CHANGING, origin, take};
 use crate::os::blocking::blocking;
 use crate::pki::leaves;
 
-/// This key is written before the files are uploaded. The write gives the files a revision, and makes the recorder send the
-/// changes up to that revision.
+/// The datastore key that is written before the files are uploaded. This write gives the files a revision, and makes the recorder
+/// upload the datastore's changes up to that revision.
 pub const KEY: &str = "/k0s/backup/files";
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff::new(LOOK_EVERY, Duration::from_secs(60));
@@ -36,9 +36,9 @@ type Stamp = (PathBuf, u64, u64, (i64, i64));
 #[derive(Default)]
 pub struct Files {
     stamps: Vec<Stamp>,
-    /// The files that the configuration named at the last change.
+    /// The files that the configuration referred to when a change was last detected.
     named: Vec<PathBuf>,
-    /// The named files that a backup would lack.
+    /// The files that the configuration refers to, but that a backup would lack.
     lacks: Vec<String>,
     pub digest: String,
 }
@@ -71,7 +71,8 @@ impl Files {
             !path.strip_prefix(job.paths.pki_dir()).is_ok_and(leaves::is_issued_at_start)
         });
         if !job.settings.continuous {
-            // k0s's own stacks change with the number of nodes, which is not worth a new archive.
+            // Ignore the manifests that k0s writes itself. They change with the number of nodes, and such a change is
+            // not worth a new archive.
             let own: Vec<_> =
                 job.own_stacks.iter().map(|stack| job.paths.manifests_dir().join(stack)).collect();
             stamps.retain(|(path, ..)| !own.iter().any(|stack| path.starts_with(stack)));
@@ -89,7 +90,8 @@ impl Files {
             self.digest.clear();
             return self.update(job);
         }
-        // Login files may be renewed every hour, and an archive for each renewal would displace the scheduled archives.
+        // Files with login credentials may be renewed every hour. An archive for each renewal would push the scheduled
+        // archives out of the target.
         let waits_for_archive = |path: &Path| {
             !job.settings.continuous
                 && !directories.iter().any(|directory| path.starts_with(directory))
@@ -99,7 +101,7 @@ impl Files {
         for (path, ..) in &stamps {
             if Some(path) != job.config_file.as_ref() && !waits_for_archive(path) {
                 hash.update(path.as_os_str().as_encoded_bytes());
-                // Ignore a file that cannot be read: writing the archive reports it.
+                // Ignore a file that cannot be read, because the error is reported when the archive is written.
                 File::open(path).and_then(|mut file| io::copy(&mut file, &mut hash)).ok();
             }
         }
@@ -109,8 +111,8 @@ impl Files {
     }
 }
 
-/// Collects the stamps of all files below `path`, except hidden files such as those of editors and git. A loop of symlinks
-/// ends at the kernel's limit.
+/// Collects the stamps of all files below `path`, except hidden files such as those of editors and git. In a loop of symlinks,
+/// the recursion ends at the kernel's limit on nested symlinks.
 fn stamp(path: &Path, stamps: &mut Vec<Stamp>) {
     match fs::metadata(path) {
         Ok(found) if found.is_file() => {
@@ -125,7 +127,7 @@ fn stamp(path: &Path, stamps: &mut Vec<Stamp>) {
     }
 }
 
-/// Uploads the files at the beginning of a series, and after each change.
+/// Uploads the files when a new series of backups begins, and after each change of the files.
 pub async fn send(term: &Term<'_>, in_charge: &InCharge) -> Infallible {
     let mut files = Files::default();
     let mut sent = String::new();

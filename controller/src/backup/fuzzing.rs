@@ -6,8 +6,8 @@ use super::catalog::{Catalog, Choice, Detail};
 use super::changes;
 use super::route::{Point, reachable};
 
-/// Computes routes through a target with these file names, and decodes the uncompressed `content` as each file of changes.
-/// Returns the number of revisions that it has decoded.
+/// Plans restores from a target with these file names, and decodes the uncompressed `content` as if it were each of the files of
+/// changes. Returns the number of revisions that it has decoded.
 ///
 /// # Panics
 /// If a route has a gap.

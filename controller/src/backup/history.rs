@@ -1,4 +1,4 @@
-//! The objects of a cluster at an earlier time, and their changes, read from the target of its backups. Blocks.
+//! Reads from a cluster's backup target which objects the cluster had at an earlier time, and how they changed. Blocks.
 //!
 //! `local` answers the same questions from the history that a controller keeps by default.
 
@@ -102,14 +102,14 @@ pub fn state(
             take(event.kv.unwrap_or_default(), is_deleted);
         }
     }
-    // Without a keyring, only the Secrets are unreadable. Try every sealed version, newest first, because a rotation since the
-    // archive may have sealed the same keys again.
+    // If no keyring can be opened, only the Secrets are unreadable. Try every stored (sealed) version of the keyring, newest first,
+    // because a key rotation since the archive may have encrypted the same keys again with a new seal.
     let keyring = sealed.iter().rev().find_map(|sealed| Some(seals.open(sealed).ok()?.0)).unwrap_or_default();
     Ok(State { values, keyring, reached })
 }
 
 /// Calls `visit` with each change of the chosen cluster since a time. Changes that a copy of the cluster has written are left
-/// out, unless its series is chosen.
+/// out, unless the user has chosen the copy's series of backups.
 pub fn changes(
     reader: &Reader,
     catalog: &Catalog,
@@ -117,7 +117,8 @@ pub fn changes(
     selection: &Selection,
     mut visit: impl FnMut(Change) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let lineage = catalog.lineage(choice).map_err(anyhow::Error::msg).context("cannot use the backup target")?;
+    let lineage =
+        catalog.lineage(choice).map_err(anyhow::Error::msg).context("cannot use the backup target")?;
     let mut files: Vec<_> = match choice.series.and_then(|name| lineage.place_of(name)) {
         Some(place) => lineage.line(place).changes().map(|(file, _)| file).collect(),
         None => lineage

@@ -1,4 +1,4 @@
-//! The series of one cluster in a target, in their order. Pure.
+//! Orders the series of backups that one cluster has written to a backup target. Pure.
 //!
 //! A series is the set of files that one process has written while its clock was steady. Its number gives its place in the
 //! order, and its link (an empty file) names its parent series. Timestamps order only the files within one series.
@@ -17,10 +17,10 @@ pub type Moment = (Timestamp, i64);
 #[derive(Debug, Default)]
 pub struct Series {
     pub name: String,
-    /// `None` for a series of `+k0s.100`, which writes no links.
+    /// The empty file that begins the series. `None` for a series written by `+k0s.100`, which writes no links.
     pub link: Option<Link>,
     pub archives: Vec<Archive>,
-    /// Archives without the datastore.
+    /// Archives that contain only the controller's files, without the datastore.
     pub files: Vec<Archive>,
     pub changes: Vec<Changes>,
     /// True if a copy of the cluster wrote this series, in parallel with the cluster that owns the target now.
@@ -29,11 +29,12 @@ pub struct Series {
 
 #[derive(Debug, Default)]
 pub struct Lineage {
-    /// The oldest first.
+    /// All series of the cluster, the oldest first.
     pub series: Vec<Series>,
 }
 
-/// A series, preceded by the ancestors whose changes it continues. Each comes with the last revision that it contributes.
+/// One continuous history: a series, preceded by the ancestor series whose changes it continues. Each series is paired with the
+/// last revision that it contributes.
 pub struct Line<'a>(Vec<(&'a Series, i64)>);
 
 impl Series {
@@ -79,8 +80,9 @@ impl Lineage {
         lineage
     }
 
-    /// Follows the parents from the newest series, and marks the series in between as rivals. Series that a restore or an
-    /// adoption has skipped are not rivals, because they were the real cluster at their time.
+    /// Follows the chain of parents from the newest series, and marks the series that the chain skips as rivals
+    /// (written by a copy of the cluster). Series that were skipped by a restore or by `k0s backup adopt` are not
+    /// rivals, because the real cluster wrote them.
     fn mark_rivals(&mut self) {
         let mut end = self.series.len();
         while let Some(place) = end.checked_sub(1) {
@@ -103,7 +105,7 @@ impl Lineage {
         self.series.iter().filter_map(|series| series.link.as_ref())
     }
 
-    /// The link of the series that owns the target.
+    /// Returns the link (the first file) of the series that currently owns the target.
     pub fn head(&self) -> Option<&Link> {
         self.links().next_back()
     }
@@ -116,7 +118,7 @@ impl Lineage {
             .flat_map(|(place, series)| series.archives.iter().map(move |archive| (place, archive)))
     }
 
-    /// Like [`Lineage::archives`], but without the archives of rivals.
+    /// Like [`Lineage::archives`], but without the archives that a copy of the cluster has written.
     pub fn own_archives(&self) -> impl DoubleEndedIterator<Item = (usize, &Archive)> {
         self.archives().filter(|(place, _)| !self.series[*place].is_rival)
     }
@@ -134,7 +136,8 @@ impl Lineage {
         self.series.iter().filter_map(at_end).max().unwrap_or_default()
     }
 
-    /// The index of the newest rival that has data, unless a later `k0s backup adopt` has decided against it.
+    /// Returns the index of the newest series that a copy of the cluster has written and that has data. Series from before the last
+    /// `k0s backup adopt` do not count.
     pub fn open_rival(&self) -> Option<usize> {
         let mut undecided =
             self.series.iter().enumerate().rev().take_while(|(_, series)| !series.is(Kind::Adopted));
@@ -176,7 +179,7 @@ impl<'a> Line<'a> {
             .flat_map(|&(series, limit)| series.files.iter().filter(move |files| files.revision <= limit))
     }
 
-    /// The files of changes, each with the last revision that it contributes to this line.
+    /// The files of changes, each with the last revision that it contributes to this history.
     pub fn changes(&self) -> impl Iterator<Item = (&'a Changes, i64)> {
         self.0.iter().flat_map(|&(series, limit)| {
             series

@@ -45,7 +45,8 @@ struct Content {
 #[derive(Clone, Default)]
 struct Cluster {
     state: State,
-    /// The changes that are not compacted yet. The field `lease` holds the data before a change, and `version` the data after it.
+    /// The changes that are not compacted yet. The model reuses two fields of `KeyValue`: `lease` holds the data before a change, and
+    /// `version` holds the data after it.
     log: Vec<KeyValue>,
     record: BackupRecord,
     machine: u64,
@@ -169,7 +170,8 @@ impl World {
         Some(promise)
     }
 
-    /// Sends the files, and one file of changes. Returns the states after the files.
+    /// Uploads the controller's files and one file of changes. Returns the states that must now be restorable, from the revision of
+    /// the uploaded files on.
     fn send(&mut self, cluster: &mut Cluster) -> Vec<Promise> {
         if !self.is_continuous {
             return Vec::new();
@@ -315,7 +317,7 @@ impl World {
         self.write(cluster);
         let event = self.random.random_range(0..24);
         match event {
-            // The process is killed, after an archive that is newer than the uploaded changes.
+            // The process is killed after it has taken an archive that is newer than the uploaded changes.
             0 | 1 => {
                 let promise = self.archive(cluster);
                 self.promises.extend(promise);

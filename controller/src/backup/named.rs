@@ -1,4 +1,5 @@
-//! The files that a configuration names, such as an `encryption-provider-config`, and their copies in a backup.
+//! The files that a configuration refers to by name ("named files"), such as an `encryption-provider-config`, and
+//! their copies in a backup.
 //!
 //! Invariant: the backup, the status, the drill and the restore find the files by one search, so they agree on which are needed.
 //! The backup and the status read this machine, and the drill and the restore read only the archive. `references` has the search,
@@ -26,7 +27,8 @@ use super::origin::Origin;
 pub(crate) use placement::{Outcome, give_to_components};
 pub(super) use saved::{IN_ARCHIVE, IN_FILES};
 
-/// Limits on the size and the number of the files, which are held in memory. A file beyond either limit is reported as lacking.
+/// Limits on the size and the number of the files, because they are held in memory. A file beyond either limit is reported as
+/// missing from the backup.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 const FILES_MAX: usize = 200;
 
@@ -35,7 +37,7 @@ const FILES_MAX: usize = 200;
 pub enum NeededBy {
     /// k0s itself, or a program that runs as the same user.
     K0s,
-    /// kube-apiserver or kube-controller-manager, which have one system user.
+    /// kube-apiserver or kube-controller-manager, which run as the same system user.
     ApiServer,
     Scheduler,
 }
@@ -52,7 +54,7 @@ enum FileState {
     Read(Content),
     /// The file is saved as part of one of the archive's directories. It was not read, because it is large or is a directory.
     InDirectory,
-    /// The backup lacks the file, for this reason.
+    /// The backup lacks the file. The string is the reason.
     Lacking(String),
 }
 
@@ -98,8 +100,8 @@ impl NamedFiles {
         )
     }
 
-    /// Finds the files that the configuration and the flags name. It also follows the file names inside the components' files,
-    /// such as those in the kubeconfig of a webhook.
+    /// Finds the files that the configuration and the flags refer to. It also finds the files that those files refer to in turn, such
+    /// as the certificates in the kubeconfig of a webhook.
     fn search(
         configuration: &[u8],
         flags: &[String],
@@ -114,7 +116,9 @@ impl NamedFiles {
             }
             let state = match files.len() < FILES_MAX {
                 true => state_of(&reference.path),
-                false => FileState::Lacking(format!("a backup holds at most {FILES_MAX} files that the configuration names")),
+                false => FileState::Lacking(format!(
+                    "a backup holds at most {FILES_MAX} files that the configuration names"
+                )),
             };
             if let FileState::Read(content) = &state {
                 waiting.extend(references::in_file(&reference, &content.bytes));
@@ -133,8 +137,8 @@ impl NamedFiles {
         self.files.iter().flat_map(NamedFile::lacks).collect()
     }
 
-    /// The operator's own EncryptionConfiguration, for an API server that must not reach the machine's KMS plugins. `None` if the
-    /// cluster has none, or if the backup lacks it.
+    /// Returns the operator's own EncryptionConfiguration without its KMS providers, for an API server that must not reach the
+    /// machine's KMS plugins. `None` if the cluster has no such configuration, or if the backup lacks it.
     pub fn encryption_without_kms(&self) -> Option<String> {
         // If the argument is given twice, kube-apiserver uses the last one.
         match &self.files.iter().rfind(|file| file.reference.has_keys_of_secrets)?.state {
@@ -184,7 +188,7 @@ fn read(path: &Path) -> io::Result<Content> {
         return Err(io::Error::other("it is not a regular file"));
     }
     let mut bytes = Vec::new();
-    // A pipe that has taken the file's place meanwhile must not block the backup.
+    // Open without blocking, because the file may have been replaced by a pipe meanwhile, which would block the backup.
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
     if file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));

@@ -1,4 +1,5 @@
-//! The names of a target's files, which are its catalog. `docs/internals/formats/backup-target.md` describes them.
+//! The names of the files in a backup target. The names alone serve as the target's catalog.
+//! `docs/internals/formats/backup-target.md` describes them.
 
 use std::time::Duration;
 
@@ -35,19 +36,19 @@ pub struct Changes {
     pub first: i64,
     pub last: i64,
     pub time: Timestamp,
-    /// Digest of the last revision. A controller continues from this file only if that revision is the same in its datastore.
+    /// Digest of the file's last revision. A controller continues from this file only if that revision has the same digest in its datastore.
     pub tail: String,
     pub file: Stored,
 }
 
-/// The empty file that begins a series.
+/// The empty file that begins a series, which is the set of backup files that one process writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub series: String,
     pub kind: Kind,
-    /// The series that this series' data comes from. Empty if there is none.
+    /// The earlier series from which the data of this series comes. Empty if there is none.
     pub parent: String,
-    /// The revision up to which the parent's files belong to this series' history. 0 if there is a gap between the two series.
+    /// The last revision of the parent series that belongs to the history of this series. 0 if there is a gap between the two series.
     pub shared: i64,
     pub time: Timestamp,
     /// The total time for which the cluster had been taking backups at `time`, measured with monotonic clocks.
@@ -65,7 +66,7 @@ pub enum Kind {
     Resumed,
     /// The process that wrote the parent series continued it.
     Renewed,
-    /// The cluster was restored in the place of the last writer.
+    /// The cluster was restored from a backup, and replaces the cluster that last wrote to the target.
     Restored,
     /// An operator gave the target to this cluster with `k0s backup adopt`.
     Adopted,
@@ -93,7 +94,7 @@ pub fn series(cluster: &str, number: u32, random: u32) -> String {
     format!("{cluster}-{number:06}-{random:08x}")
 }
 
-/// Returns the number of a series in its lineage. The series of `+k0s.100` have no number.
+/// Returns the number that orders a series among all series of its cluster. A series written by `+k0s.100` has no number.
 pub fn number_of(series: &str) -> Option<u32> {
     series.split_once('-')?.1.split_once('-')?.0.parse().ok()
 }
@@ -207,7 +208,7 @@ impl Link {
         })
     }
 
-    /// Returns the cluster's uptime at a time within this link's series.
+    /// Returns the cluster's uptime at `time`, which must be within the series that this link begins.
     pub fn uptime_at(&self, time: Timestamp) -> Duration {
         self.uptime + Duration::try_from(time.duration_since(self.time)).unwrap_or_default()
     }

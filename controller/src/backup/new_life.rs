@@ -30,7 +30,8 @@ use crate::os::fault;
 
 /// The name of the file in `<data>/db` that a restore leaves for the next start.
 pub const NOTE: &str = "restored";
-/// This key has no value. The distance between its revision and the store's shows whether the store has skipped revisions.
+/// This key has no value. The difference between its mod revision and the store's revision shows whether the
+/// store has skipped revisions.
 const CONTINUITY: &str = "/k0s/continuity";
 /// The number of revisions that the datastore skips when it continues after lost commits.
 const JUMP_MIN: i64 = 1_000_000_000;
@@ -38,9 +39,9 @@ const JUMP_MIN: i64 = 1_000_000_000;
 const RENEW_AFTER: i64 = JUMP_MIN / 10;
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The beginning of 2026. Microseconds from there stay exact in JSON's numbers for 285 years.
+/// The beginning of 2026. A count of microseconds since then fits exactly into a JSON number for 285 years.
 const EPOCH: Timestamp = Timestamp::constant(1_767_225_600, 0);
-/// A clock that shows fewer microseconds since [`EPOCH`] (about twelve days) is assumed not to be set.
+/// A clock that shows fewer than this many microseconds (about twelve days) since [`EPOCH`] is assumed not to be set.
 const CLOCK_MIN: i64 = 1_000_000_000_000;
 /// A margin for revisions that are in no backup. The number is from etcd's documentation: a week of 1,500 writes a second.
 const UNSAVED_MAX: i64 = 1_000_000_000;
@@ -48,13 +49,13 @@ const UNSAVED_MAX: i64 = 1_000_000_000;
 /// Returns the revision at which a restored store begins. The store has no history before it, so every client from before the
 /// restore must read everything again.
 ///
-/// The revision counts microseconds, and no cluster writes faster than that. So it is also higher than the revisions of an
-/// earlier incarnation of the cluster that has left no backup.
+/// The revision is the current time in microseconds, and no cluster writes more than once a microsecond. So the revision is also
+/// higher than the revisions of an earlier incarnation of the cluster that has left no backup.
 pub fn first_revision(highest_known: i64, now: Timestamp) -> i64 {
     let of_clock = (now.as_microsecond() - EPOCH.as_microsecond()).max(0);
     match of_clock > highest_known.max(CLOCK_MIN) {
         true => of_clock,
-        // This clock is behind, or the clock of an earlier restore was ahead. Each later restore still begins higher.
+        // This machine's clock is behind, or the clock of an earlier restore was ahead. A later restore still begins at a higher revision.
         false => highest_known.saturating_add(UNSAVED_MAX + of_clock),
     }
 }
@@ -91,10 +92,11 @@ async fn try_begin(paths: &Paths, own: &Own) -> io::Result<()> {
     std::fs::File::open(paths.database_dir())?.sync_all()
 }
 
-/// Ends the upgrade in flight whenever the datastore has lost commits, also if that happened while this controller was stopped.
+/// Ends a running upgrade whenever the datastore has lost commits, even if the loss happened while this controller was stopped.
 pub async fn follow(paths: &Paths) -> Infallible {
     let mut failures = FailureLog::new("cannot find out whether the datastore has lost commits".to_owned());
-    // Earlier releases do not update `CONTINUITY`. A jump from their time must not end the Plan that is installing this release.
+    // Earlier releases do not update `CONTINUITY`. A jump in the revisions that happened under an earlier release must not end the
+    // Plan that is installing this release.
     let mut jumps = if UpgradeRecord::is_on_trial(paths) { Jumps::MayBeOld } else { Jumps::Count };
     loop {
         let looked = async { look(&Client::of(&paths.datastore_socket())?, jumps).await };

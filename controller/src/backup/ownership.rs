@@ -1,8 +1,9 @@
-//! Decides whether a cluster may begin a series in a target. Pure.
+//! Decides whether a cluster may begin a new series of backups in a backup target. Pure.
 //!
-//! Invariant: a cluster owns a target if the newest link there is the one that its datastore remembers. A copy of the cluster's
-//! disk remembers the same link, so it can begin a series too. The original's writer is then superseded while it still runs,
-//! which never happens within one cluster. It therefore takes the target back, and the copy stops writing.
+//! Invariant: a cluster owns a target if its datastore remembers the newest link there (the file that begins a
+//! series). A copy of the cluster's disk remembers the same link, so the copy can begin a series too. The writing
+//! process of the original cluster is then superseded while it still runs, which never happens within one
+//! cluster. So the original takes the target back, and the copy stops writing.
 
 use super::lineage::{Lineage, Series};
 use super::names::{Changes, Kind, Link, number_of};
@@ -30,7 +31,7 @@ pub struct Candidate<'a> {
     pub machine: &'a str,
     /// The datastore's current revision.
     pub revision: i64,
-    /// True if this process has written the record's series until now.
+    /// True if this process has until now been writing the series that the backup record names.
     pub was_writing: bool,
 }
 
@@ -38,8 +39,8 @@ pub struct Succession<'a> {
     pub number: u32,
     pub kind: Kind,
     pub parent: String,
-    /// The file of changes that the new series continues, and the value for [`Link::shared`]. This applies only if the file's
-    /// last revision is the same in the datastore.
+    /// The file of changes after which the new series continues, and the value for [`Link::shared`]. The series continues there only
+    /// if the file's last revision has the same content in the datastore.
     pub after: Option<(&'a Changes, i64)>,
 }
 
@@ -57,7 +58,7 @@ impl Candidate<'_> {
                 self.record.restored.as_ref().map_or(&self.record.series, |restored| &restored.series);
             return Ok(Succession { number, kind, parent: parent.clone(), after: None });
         };
-        // An archive may be ahead of the changes that were sent.
+        // The newest archive may have a later revision than the uploaded changes.
         let after =
             lineage.line(place).last_changes().map(|file| (file, file.last.max(self.record.saved.revision)));
         Ok(Succession { number, kind, parent: lineage.series[place].name.clone(), after })
@@ -101,7 +102,8 @@ impl Candidate<'_> {
         Ok((kind, Some(own + reached.checked_sub(1).ok_or(Refusal::Ahead)?)))
     }
 
-    /// For a target without links: returns the newest series by revision or by time, if the datastore has reached its revision.
+    /// For a target that only `+k0s.100` has written, and that therefore has no links: returns the newest series by revision or by
+    /// time, if the datastore has reached the revision of that series.
     fn of_release_100(&self, lineage: &Lineage) -> Option<usize> {
         let places = 0..lineage.series.len();
         let by_clock = places.clone().max_by_key(|place| lineage.series[*place].end());
@@ -113,7 +115,7 @@ impl Candidate<'_> {
     }
 }
 
-/// True if `next` directly follows `link`, and no operator has asked for it with `k0s backup adopt`.
+/// True if `next` directly follows `link`, and no operator has requested `next` with `k0s backup adopt`.
 fn follows_unasked(link: &Link, next: &Link) -> bool {
     number_of(&link.series) == number_of(&next.series).and_then(|number| number.checked_sub(1))
         && (next.kind == Kind::Restored || next.kind != Kind::Adopted && next.parent == link.series)

@@ -1,4 +1,4 @@
-//! Recognises the end of a Plan, after which the archiver takes an archive.
+//! Recognises the end of an upgrade Plan, after which the archiver takes an archive.
 //!
 //! A change of the release causes an archive in the middle of the Plan, and a restore should not return to that moment. The
 //! archiver compares the Plan with the backup record instead of waiting for a message, so it misses no end of a Plan while the
@@ -23,8 +23,8 @@ pub async fn read(datastore: &Client) -> io::Result<String> {
     Ok(plan.as_ref().and_then(digest).unwrap_or_default())
 }
 
-/// A Plan that is tried again and fails in the same way has the same digest, so that its archives do not
-/// displace the scheduled ones.
+/// A Plan that is retried and fails in the same way gets the same digest. Otherwise each retry would cause an archive, and these
+/// would push the scheduled archives out of the target.
 fn digest(plan: &Value) -> Option<String> {
     let end = match serde_json::from_value(plan["status"]["state"].clone()).ok()? {
         State::Completed => json!([plan["metadata"]["uid"], plan["metadata"]["annotations"][ATTEMPT]]),

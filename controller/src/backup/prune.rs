@@ -1,6 +1,6 @@
 //! Deletes the files that `retention` no longer needs.
 //!
-//! Invariant: it never deletes a file of another cluster, or a file that is not named like those of scheduled backups.
+//! Invariant: it never deletes a file of another cluster, or a file whose name does not have the form of a scheduled backup's.
 
 use std::io;
 use std::time::Duration;

@@ -17,7 +17,7 @@ use super::names::{Changes, Stored};
 use super::route::{self, Chain};
 use super::target::{Pieces, Target};
 
-/// Files of changes that are requested at a time.
+/// Number of files of changes that are downloaded at the same time.
 const AHEAD: usize = 8;
 
 pub struct Reader {
@@ -28,7 +28,7 @@ pub struct Reader {
     pub interruption: Cell<Option<io::Error>>,
 }
 
-/// True if the error means that the file is damaged or missing. False for others, such as a network error or a missing key.
+/// True if the error means that the file is damaged or missing. False for other errors, such as a network error or a missing key.
 pub fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound)
 }
@@ -113,7 +113,8 @@ impl Reader {
         changes::read(file, self.identities.open(stored)?)
     }
 
-    /// Yields each revision after the chain's archive, up to the chain's point. `reached` is set to the last revision yielded.
+    /// Yields each revision after the chain's archive, up to the point that is to be restored. `reached` is set to
+    /// the last revision yielded.
     pub fn replay<'a>(
         &'a self,
         chain: &'a Chain<'a>,
@@ -124,7 +125,7 @@ impl Reader {
     }
 }
 
-/// [`Reader::replay`] from the contents of the chain's files.
+/// Like [`Reader::replay`], but takes the contents of the chain's files instead of downloading them.
 pub(super) fn replay<'a>(
     chain: &'a Chain<'a>,
     contents: impl Iterator<Item = io::Result<Vec<Revision>>> + 'a,

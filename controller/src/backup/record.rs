@@ -15,26 +15,26 @@ pub const KEY: &str = "/k0s/backup/record";
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackupRecord {
-    /// The last series that this cluster has begun, and its target.
+    /// The last series of backups that this cluster has begun, and the target to which that series is written.
     pub series: String,
     pub target: String,
-    /// A series whose link may be on its way to the target.
+    /// A new series whose first file (its link) may or may not have reached the target yet.
     pub pending: String,
-    /// Set from a restore until the first series after it.
+    /// Set by a restore, and cleared when the first series of backups after the restore begins.
     pub restored: Option<Restored>,
-    /// Set once the target is found to have changes that this datastore lacks. It is stored because the datastore's revisions
-    /// will later overtake the target's, which would hide the difference.
+    /// Set once the target is found to have changes that this datastore lacks. The flag is stored because the datastore's revision
+    /// will later overtake the target's revision, and a comparison would then no longer show the difference.
     pub is_behind: bool,
     /// Set by `k0s backup adopt`.
     pub wants_adoption: bool,
-    /// Set by `k0s backup now`: an archive must have at least this revision.
+    /// Set by `k0s backup now`, which requests an archive that has at least this revision.
     pub wanted_revision: i64,
     pub saved: Saved,
     pub uptime: Duration,
     pub report: Report,
 }
 
-/// Describes the last restore. The series names are empty if a single archive file was restored.
+/// Describes the last restore. The names of the backup series are empty if a single archive file was restored.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Restored {
     /// The series that the data comes from.
@@ -78,7 +78,7 @@ impl BackupRecord {
         Record::in_datastore(datastore.clone(), KEY).update(change).await
     }
 
-    /// Notes that the link of `series` has reached the target. Returns false if `series` is not the pending series.
+    /// Notes that the first file (the link) of `series` has reached the target. Returns false if `series` is not the pending series.
     pub fn confirm(&mut self, series: &str, target: &str) -> bool {
         if self.pending != series {
             return false;

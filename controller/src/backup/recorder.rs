@@ -1,4 +1,4 @@
-//! Sends every change of the datastore to the target.
+//! Sends every change of the datastore to the backup target, as a series of files.
 //!
 //! ```text
 //! watch of all keys ─► batch ─► queue of files ─► target
@@ -30,8 +30,8 @@ use crate::datastore::client;
 use crate::os::blocking::blocking;
 
 pub const SEND_AFTER: Duration = Duration::from_secs(3);
-/// The delay for changes that touch only the keys in `QUIET`. The next controller must still find the last sent revision in the
-/// datastore, which keeps five minutes of changes.
+/// The delay before sending changes that touch only the keys in `QUIET`. It must be short enough that the next controller in
+/// charge still finds the last sent revision in the datastore, which keeps five minutes of changes.
 pub const SEND_QUIET_AFTER: Duration = Duration::from_secs(180);
 const QUIET: [&[u8]; 5] = [
     b"/registry/leases/",
@@ -45,7 +45,7 @@ const ENCRYPTION_BYTES: usize = 8 << 10;
 const QUEUED_FILES_MAX: usize = 3;
 const KNOWN_LEASES_MAX: usize = 256;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// A file is sent only if this series was confirmed to own the target within this time.
+/// Before a file is sent, the last check that this series still owns the target must not be older than this.
 const OWNER_EVERY: Duration = Duration::from_secs(10);
 
 struct File {
@@ -53,11 +53,12 @@ struct File {
     /// The time of the file's last change.
     time: Timestamp,
     content: Bytes,
-    /// When the file's oldest change arrived, not counting changes of [`QUIET`] keys. `None` if it has only those.
+    /// The arrival time of the file's oldest change, not counting changes of [`QUIET`] keys. `None` if the file has
+    /// only changes of such keys.
     since: Option<Instant>,
 }
 
-/// Revisions that are in no file yet.
+/// Revisions that have not been written to a file yet.
 struct Batch {
     content: changes::Writer,
     first: i64,
@@ -73,7 +74,7 @@ struct Recorder<'a> {
     in_charge: &'a InCharge,
     /// The last revision that was taken into a batch.
     revision: i64,
-    /// False until the series has a file of changes, from which the next controller could continue.
+    /// False until the series has its first file of changes. The next controller in charge needs such a file to continue from.
     has_file: bool,
     batch: Option<Batch>,
     leases: BTreeMap<i64, i64>,
@@ -141,7 +142,7 @@ async fn send(term: &Term<'_>, mut files: mpsc::Receiver<File>, in_charge: &InCh
 
 /// Encrypts a file if there are keys. Returns the digest of the result, and the result.
 async fn seal(compressed: Vec<u8>, keys: Vec<String>) -> io::Result<(Output<Sha256>, Vec<u8>)> {
-    // Allocate on this thread, because each thread of the blocking pool would keep the memory for itself after it is freed.
+    // Allocate the buffer on this thread. In the blocking pool, the allocator would keep the freed memory separately for each thread.
     let mut encrypted =
         Vec::with_capacity(if keys.is_empty() { 0 } else { compressed.len() + ENCRYPTION_BYTES });
     blocking(move || {
@@ -247,8 +248,8 @@ impl Recorder<'_> {
         Ok(seconds)
     }
 
-    /// Flushes the batch, unless files are already queued. While the target is slow or unreachable, the batch keeps growing
-    /// instead, because the queue holds more changes in full files.
+    /// Flushes the batch, unless files are already queued. So while the target is slow or unreachable, the batch keeps growing. The
+    /// queue can hold more changes if its files are full.
     async fn flush_unless_queued(&mut self) -> io::Result<()> {
         match &mut self.batch {
             Some(batch) if self.queue.capacity() < QUEUED_FILES_MAX => {

@@ -27,7 +27,7 @@ use crate::datastore::existing::{self, Remembered};
 use crate::os::fault;
 use crate::pki::{authorities, journal};
 
-/// Longer than the 30 s after which a process that was killed no longer counts as a user of a database.
+/// This limit is longer than 30 s, the time after which a killed process no longer counts as a user of a database.
 const UNUSED_WITHIN: Duration = Duration::from_secs(45);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -114,7 +114,7 @@ pub(crate) fn replace(
     if let Outside::File { file, restored } = &outside {
         move_into(restored, file)?;
         restore::sync(file)?;
-        // Otherwise a start with another storage would find no data, and begin an empty cluster.
+        // Record where the data is. Otherwise a start with another storage would find no data, and would begin an empty cluster.
         existing::remember(&datastore, paths)?;
     }
     let outcomes = restore.move_to_place()?;
@@ -141,10 +141,10 @@ pub(crate) fn prepare_to_rejoin(paths: &Paths) -> Result<(), ReplaceError> {
     Ok(replaced.end()?)
 }
 
-/// The part of the store that is not in `<data>/db`.
+/// The part of the store that is outside of `<data>/db`.
 enum Outside {
     Nothing,
-    /// A SQLite database at a path of the user's choice. The restored database waits beside it.
+    /// A SQLite database at a path of the user's choice. The restored database is kept beside it until it replaces that file.
     File {
         file: PathBuf,
         restored: PathBuf,
@@ -158,7 +158,7 @@ enum Outside {
 
 impl Outside {
     fn of_file(file: &Path, restore: &Restore<'_>, known: &[Remembered]) -> Result<Outside, ReplaceError> {
-        // Upstream's k0s records no store.
+        // Upstream k0s does not record where its store is, so `known` may be empty.
         let is_own = known.is_empty() || known.iter().any(|store| Path::new(&store.place) == file);
         if file.is_dir() || sqlite_has_data(file) && !is_own {
             return Err(ReplaceError::ForeignStore(file.display().to_string()));
@@ -205,7 +205,7 @@ impl Outside {
         tracing::info!("saving the content of {place}");
         conversion::copy(&Endpoint::Sql(server.clone()), &Endpoint::sqlite(&copy), 0)
             .map_err(|error| ReplaceError::Unsaved { database: name.clone(), source: Box::new(error) })?;
-        // A controller may have started meanwhile. The copy above counts as one user of the database.
+        // A controller may have started meanwhile. One user of the database is expected, because making the copy above counts as a use.
         if runtime.block_on(server.reports_of_users())?.len() > 1 {
             return Err(ReplaceError::InUse(name));
         }
@@ -247,9 +247,9 @@ fn check_same_cluster(restore: &Restore<'_>) -> Result<(), ReplaceError> {
     }
 }
 
-/// Returns the datastore that the next start will open. If the controller has used a store elsewhere, that store is left as it
-/// is. This requires `configured` from this machine's configuration, because a start that still named the old store would
-/// continue with the old data.
+/// Returns the datastore that the next start will open. If the controller has so far used a store in another place, that old
+/// store is left as it is. In that case `configured` must be given from this machine's configuration, because a configuration
+/// that still named the old store would make the next start continue with the old data.
 fn next_datastore(
     restore: &Restore<'_>,
     configured: Option<Datastore>,

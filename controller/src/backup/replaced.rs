@@ -36,7 +36,8 @@ const OF_STORE: [&str; 8] = [
     "state.db.converted-wal",
     "state.db.lock",
 ];
-/// Paths in the data directory that tie a controller to its cluster, in addition to the store and the record of its location.
+/// Paths in the data directory that tie a controller to its cluster, in addition to the store and the file that
+/// records the store's location.
 const OF_CLUSTER: [&str; 4] = ["etcd/member", "datastore.batch", "datastore.moves", KEYS];
 
 /// A data directory whose cluster is being set aside. No k0s starts on it until [`Replaced::end`].
@@ -50,7 +51,8 @@ impl<'a> Replaced<'a> {
     pub fn begin(paths: &'a Paths) -> Result<Replaced<'a>, FileError> {
         let replaced = Replaced { paths, directory: paths.database_dir().join(REPLACING) };
         if check_complete(paths).is_ok() {
-            // A controller may have run since an earlier attempt, so the files of that attempt belong to another state.
+            // A controller may have run since an earlier attempt. So keep the files that the earlier attempt has set aside separately,
+            // because they belong to an older state.
             replaced.seal()?;
         }
         // Create `replacing` first: a restore without --replace that finds only `restoring` deletes the cluster's files.
@@ -149,7 +151,8 @@ pub(crate) fn all(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
     Ok(all)
 }
 
-/// The stores that this controller has recorded as its cluster's: now, or before a restore that has not started yet.
+/// Returns the stores that this controller has recorded as its cluster's store, either now or before a restore after which k0s
+/// has not started yet.
 pub(super) fn known_stores(paths: &Paths) -> Result<Vec<Remembered>, FileError> {
     let directories = [paths.data_dir.clone(), paths.database_dir().join(REPLACING)].into_iter();
     directories
@@ -169,7 +172,7 @@ fn try_remove_all(paths: &Paths) -> Result<(), FileError> {
     // Remove the unpacked archive of a restore that was killed before it had replaced anything.
     remove(&paths.database_dir().join(RESTORING))?;
     for directory in all(paths)? {
-        // Keep the directory if the configuration names the SQLite database in it.
+        // Keep the directory if it contains the SQLite database that the configuration names.
         let in_use = Remembered::read(paths)?.and_then(|store| fs::canonicalize(store.place).ok());
         let real = fs::canonicalize(&directory).map_err(FileError::on("read", &directory))?;
         if !in_use.is_some_and(|store| store.starts_with(real)) {

@@ -42,9 +42,10 @@ pub(super) const RESTORING: &str = "restoring";
 /// This directory exists in `<data>/db` while `replaced` sets the files of a cluster aside.
 pub(super) const REPLACING: &str = "replacing";
 const DATABASE: &str = "db";
-/// The directory in `<data>/db` that keeps the files of `pki` which the restored archive lacked. Only a reset deletes it.
+/// The directory in `<data>/db` to which a restore moves the files of `pki` that the archive lacks. Only a reset deletes it.
 const KEYS_BEFORE: &str = "pki-before-restore";
-/// Files in `<data>/db` that an unfinished join or restore may have left. Others, such as a database that was moved aside, stay.
+/// Files in `<data>/db` that an unfinished join or restore may have left. Other files, such as a database that
+/// was moved aside, are kept.
 pub(super) const LEFTOVERS: [&str; 10] = [
     new_life::NOTE,
     "left",
@@ -80,7 +81,7 @@ impl<'a> Destination<'a> {
 /// The inputs that a restore from a backup target needs in addition to the archive.
 #[derive(Default)]
 pub struct OfTarget<'a> {
-    /// An archive of newer files.
+    /// An archive with newer versions of the configuration and the other files, without the datastore.
     pub files: Option<&'a mut dyn Read>,
     pub highest_revision: i64,
     /// `series` and `head` mean the same as in [`Restored`].
@@ -134,7 +135,7 @@ pub struct Restore<'a> {
     paths: &'a Paths,
     _lock: RuntimeLock,
     directory: PathBuf,
-    /// True if parts of a backup are already in the data directory, so that only a completed restore makes it usable.
+    /// True if parts of a backup are already in the data directory. The directory is then unusable until a restore has completed.
     is_begun: bool,
     /// Content of the configuration file, if the archive has one.
     pub configuration: Option<Vec<u8>>,
@@ -146,7 +147,7 @@ impl<'a> Restore<'a> {
         Restore::prepare_with(archive, &mut std::iter::empty(), paths)
     }
 
-    /// [`Restore::prepare`] with the revisions after the archive.
+    /// Like [`Restore::prepare`], but also applies the revisions that follow the archive.
     pub fn prepare_with(
         archive: impl Read,
         later: Revisions<'_>,
@@ -155,7 +156,7 @@ impl<'a> Restore<'a> {
         Restore::of_target(archive, later, OfTarget::default(), Destination::Vacant(paths))
     }
 
-    /// [`Restore::prepare`] for either kind of destination.
+    /// Like [`Restore::prepare`], but for either kind of [`Destination`].
     pub(crate) fn of_archive(
         archive: impl Read,
         destination: Destination<'a>,
@@ -186,7 +187,7 @@ impl<'a> Restore<'a> {
             Destination::Occupied(_) => {
                 if !is_interrupted && check_vacant(paths).is_ok() {
                     check_own(paths)?;
-                    // Claim the directory before creating `db`, which would otherwise count as another program's file.
+                    // Mark the directory as k0s's own before creating `db`, which would otherwise count as another program's file.
                     claim(paths)?;
                 }
                 make_database_dir(paths)?;
@@ -208,7 +209,7 @@ impl<'a> Restore<'a> {
     ) -> Result<(), RestoreError> {
         let at = |name: &str| self.directory.join(name);
         files::ensure_directory(&self.directory, PRIVATE)?;
-        // The directory itself stays: it may mark an earlier restore that was interrupted.
+        // Empty the directory but keep it, because it may mark an earlier restore that was interrupted.
         for entry in fs::read_dir(&self.directory).map_err(FileError::on("read", &self.directory))? {
             remove(&entry.map_err(FileError::on("read", &self.directory))?.path())?;
         }
@@ -218,7 +219,7 @@ impl<'a> Restore<'a> {
         rest.files.map(|files| replace_files(files, &self.directory)).transpose()?;
         let configuration = check_contents(&self.directory)?;
         SHARED.iter().try_for_each(|name| check_fits(&at(name), &self.paths.data_dir.join(name)))?;
-        // The restored controller is the first of its cluster, whether the saved one was or not.
+        // The restored controller is the first controller of its cluster, even if the backup is from a controller that had joined.
         remove(&at(KEYS).join(authorities::IMPORTED))?;
         tracing::info!("Restore step: datastore");
         let database = Endpoint::sqlite(self.database());
@@ -249,7 +250,7 @@ impl<'a> Restore<'a> {
         Origin::read(&self.directory)
     }
 
-    /// The files that the archive's configuration names. An archive of an earlier release is taken to come from `data_dir`.
+    /// The files that the archive's configuration refers to. An archive of an earlier release is assumed to come from `data_dir`.
     pub(crate) fn named_files(&self, data_dir: &Path) -> NamedFiles {
         NamedFiles::in_archive(&self.directory, self.configuration.as_deref().unwrap_or_default(), data_dir)
     }
@@ -277,20 +278,24 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
-    /// [`Restore::complete`] for a caller that reports what has become of the named files.
+    /// Like [`Restore::complete`], but also returns what happened to the files that the configuration refers to.
     pub(crate) fn complete_and_list(mut self) -> Result<Vec<Outcome>, RestoreError> {
         let data_dir = &self.paths.data_dir;
         claim(self.paths)?;
         sync(data_dir)?;
         self.is_begun = true;
-        // `pki` may contain leftovers of an unfinished join, or files that the user has prepared. Keep those
-        // that the archive lacks.
+        // `pki` may contain leftovers of an unfinished join, or files that the user has prepared. Move the files that the archive
+        // lacks to another directory, so that they are not lost.
         let kept = self.paths.database_dir().join(KEYS_BEFORE);
         for file in keys_missing_from(&self.directory, self.paths) {
             make_database_dir(self.paths)?;
             files::ensure_directory(&kept, PRIVATE)?;
             move_into(&file, &kept.join(file.file_name().unwrap_or_default()))?;
-            tracing::warn!("the archive lacks {}, so the existing file was moved to {}", file.display(), kept.display());
+            tracing::warn!(
+                "the archive lacks {}, so the existing file was moved to {}",
+                file.display(),
+                kept.display()
+            );
         }
         fault::file_step("clear", data_dir)?;
         remove(&data_dir.join(KEYS))?;
@@ -351,7 +356,8 @@ fn replace_files(files: impl Read, directory: &Path) -> Result<(), RestoreError>
     Ok(unpack(files, directory)?)
 }
 
-/// Renames each image bundle of the archive if this machine has a different bundle of the same name, which may be the only copy.
+/// Renames each image bundle of the archive if this machine has a different bundle of the same name. The machine's bundle must
+/// not be overwritten, because it may be the only copy.
 fn rename_rival_bundles(unpacked: &Path, images: &Path) -> Result<(), FileError> {
     let digest = |path: &Path| {
         let mut hash = Sha256::new();
@@ -388,8 +394,8 @@ fn mark_unconfirmed(directory: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// True if the directory has files that only a running cluster creates. They are not leftovers of a restore, even if `restoring`
-/// exists.
+/// True if the directory has files that only a running cluster creates. Such files are not leftovers of a
+/// restore, even if `restoring` exists.
 fn has_run(paths: &Paths) -> bool {
     existing::is_remembered(paths) || matches!(Held::read(paths), Ok(Held::Raft | Held::Etcd))
 }
@@ -409,7 +415,7 @@ fn check_vacant(paths: &Paths) -> Result<(), RestoreError> {
     }
 }
 
-/// Checks that the files which a restore removes are leftovers of k0s.
+/// Checks that the files which a restore would remove are leftovers of k0s, and not another program's files.
 fn check_own(paths: &Paths) -> Result<(), RestoreError> {
     if Purpose::Data.of(&paths.data_dir).marked() == Some(Share::Whole)
         || authorities::are_imported(&paths.pki_dir())
@@ -424,7 +430,7 @@ fn check_own(paths: &Paths) -> Result<(), RestoreError> {
 
 /// Checks that an unpacked archive is complete, and returns its configuration. Missing optional parts cause only a warning.
 fn check_contents(directory: &Path) -> Result<Option<Vec<u8>>, RestoreError> {
-    // The archive may have been written between two files of a rotation.
+    // The archive may have been taken while a rotation had replaced only some of the key files, so complete that replacement.
     Journal::complete(&directory.join(KEYS))?;
     let mut problems = authorities::problems(&directory.join(KEYS));
     let kine = directory.join(KINE_DATABASE);
@@ -491,7 +497,7 @@ fn check_fits(from: &Path, to: &Path) -> Result<(), RestoreError> {
 fn restore_database(file: &Path, database: &Endpoint, bump_revision: u64) -> Result<(), RestoreError> {
     let failed = |error| RestoreError::Database(Box::new(error));
     conversion::copy(&Endpoint::sqlite(file), database, bump_revision).map_err(failed)?;
-    // A file without tables opens as a new store.
+    // A file without tables opens as a new, empty store, so check that the store has keys.
     match database.open().map_err(|error| failed(error.into()))?.state.keys() {
         0 => Err(RestoreError::Incomplete(vec![format!("{KINE_DATABASE} contains no keys")])),
         _ => Ok(()),
@@ -556,7 +562,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
 /// Copies a file or a link durably. As with a rename, a link at `to` is replaced, and the file behind it stays as it is.
 fn copy(from: &Path, to: &Path) -> Result<(), FileError> {
     if let Ok(target) = fs::read_link(from) {
-        // An interrupted attempt may have made it.
+        // An interrupted attempt may already have created the link.
         if to.is_symlink() {
             fs::remove_file(to).map_err(FileError::on("remove", to))?;
         }

@@ -1,4 +1,4 @@
-//! Decides which files of a cluster are no longer needed. Pure.
+//! Decides which of a cluster's files in the backup target are no longer needed. Pure.
 //!
 //! Invariant: ages are measured in uptime, which setting a clock does not change. So the time in which no controller takes
 //! backups does not count, and the target keeps at least the files that `spec.backup` asks for.
@@ -25,9 +25,9 @@ pub struct Retention<'a> {
 
 #[derive(Debug, Default)]
 pub struct Expired {
-    /// Archives, and the links of series that have no files any more.
+    /// The expired archives, and the links (first files) of the series that have no other files any more.
     pub names: Vec<String>,
-    /// A revision for each series. The series' files of changes that end before this revision are expired.
+    /// Maps each series to a revision. A file of changes of that series is expired if it ends before this revision.
     changes_before: BTreeMap<String, i64>,
 }
 
@@ -38,8 +38,8 @@ impl Expired {
 }
 
 impl Retention<'_> {
-    /// Returns the expired files. `verified` names the newest archive that was read back successfully. Nothing expires if that
-    /// archive is missing, and later archives are ignored.
+    /// Returns the expired files. `verified` names the newest archive that was read back successfully. If that archive is missing,
+    /// nothing expires. Archives that are newer than `verified` are ignored.
     pub fn expired(&self, lineage: &Lineage, verified: &str) -> Expired {
         let mut own: Vec<_> = lineage.own_archives().collect();
         let Some(newest) = own.iter().position(|(_, archive)| archive.file.name == verified) else {
@@ -51,7 +51,7 @@ impl Retention<'_> {
             Keep::Count(count) => own.len().saturating_sub(count.max(1) as usize),
             Keep::Age(window) => {
                 let least = self.settings.keep_at_least.unwrap_or(ARCHIVES_MIN).max(1) as usize;
-                // Keep the last archive before the window, because a restore to the window's beginning needs it.
+                // Keep the last archive before the retention window, because a restore to the beginning of the window needs it.
                 let older = ages.iter().take_while(|age| **age > window).count();
                 older.saturating_sub(1).min(own.len().saturating_sub(least))
             }
@@ -73,7 +73,8 @@ impl Retention<'_> {
             expired.names.extend(old_files.map(|files| files.file.name.clone()));
             let tail = tail.filter(|tail| tail.series == series.name).map_or(i64::MAX, |tail| tail.last);
             expired.changes_before.insert(series.name.clone(), needed.min(tail));
-            // A link is also needed to date a series of `+k0s.100` before it, and to identify the rivals next to it.
+            // Even a series without data needs its link in two cases: to date a preceding series of `+k0s.100`, which has no link, and
+            // to identify an adjacent series as a rival (written by a copy of the cluster).
             let is_needed = series.end().is_some()
                 || lineage.series[..place]
                     .last()
@@ -88,7 +89,8 @@ impl Retention<'_> {
         if let Some(link) = &lineage.series[place].link {
             return self.uptime.saturating_sub(link.uptime_at(archive.time));
         }
-        // A series of `+k0s.100` has no link. Use its clock up to its last file, and the uptime from the next link on.
+        // A series of `+k0s.100` has no link, and so no uptime. Add the clock time from the archive to the last file of the series,
+        // and the uptime since the next link.
         let mut later = lineage.series[place..].iter();
         let ends = later
             .clone()
@@ -100,8 +102,8 @@ impl Retention<'_> {
             + Duration::try_from(end.duration_since(archive.time)).unwrap_or_default()
     }
 
-    /// True for the first archive of a day, week or month in UTC, while `keepDaily`, `keepWeekly` or
-    /// `keepMonthly` covers its age.
+    /// True if the archive is the first of its day, week or month in UTC, and is young enough for `keepDaily`, `keepWeekly` or
+    /// `keepMonthly`, respectively.
     fn is_step(&self, before: Option<&Archive>, archive: &Archive, age: Duration) -> bool {
         let BackupSpec { keep_daily, keep_weekly, keep_monthly, .. } = *self.settings;
         [(keep_daily, 1, "%F"), (keep_weekly, 7, "%G %V"), (keep_monthly, 31, "%Y %m")].into_iter().any(

@@ -1,4 +1,4 @@
-//! Chooses the files that lead to a state of the cluster. Pure.
+//! Chooses the files in a backup target from which a given state of the cluster is restored. Pure.
 //!
 //! Invariant: a chain has one history without a gap. If several histories have the state that was asked for,
 //! the user must choose.
@@ -19,11 +19,11 @@ pub enum Point {
 
 /// An archive, and the changes that follow it without a gap.
 pub struct Chain<'a> {
-    /// The series in which the chain ends.
+    /// The series (the backups of one process) in which the chain ends.
     pub series: &'a str,
     pub point: Point,
     pub archive: &'a Archive,
-    /// The archive of files that applies at the point, if it is newer than `archive`.
+    /// The archive with the configuration and the other files at the requested point, if it is newer than `archive`.
     pub files: Option<&'a Archive>,
     /// The files of changes, each with the last revision that it contributes.
     pub changes: Vec<(&'a Changes, i64)>,
@@ -37,8 +37,8 @@ pub fn reachable((time, revision): Moment) -> String {
 }
 
 impl Point {
-    /// True if a state is not after this point. Times are compared only within the point's own series, because its ancestors are
-    /// earlier whatever their clocks said.
+    /// True if a state is at or before this point. Times are compared only within the point's own series of backups. The ancestors of
+    /// that series always count as earlier, whatever their clocks said.
     fn includes(self, (time, revision): Moment, is_of_ancestor: bool) -> bool {
         match self {
             Point::Newest => true,
@@ -56,7 +56,7 @@ impl Chain<'_> {
             .map_or((self.archive.time, self.archive.revision), |(file, last)| (file.time, *last))
     }
 
-    /// False for a state after the point.
+    /// True unless the state is after the point that is to be restored.
     pub fn includes(&self, series: &str, moment: Moment) -> bool {
         self.point.includes(moment, series != self.series)
     }
@@ -81,8 +81,8 @@ impl Lineage {
                 break;
             }
             if file.first > reached + 1 {
-                // Retention keeps old archives without their changes. The changes then begin near a later
-                // archive, which is not a gap.
+                // Retention keeps old archives without their changes. The first file of changes then begins near a later archive, and
+                // the missing revisions before it do not count as a gap.
                 let is_pruned = n == 0 && line.archives().any(|later| later.revision > reached);
                 chain.after_gap = (!is_pruned).then_some(file);
                 break;
@@ -163,7 +163,7 @@ impl Lineage {
     fn newest(&self, usable: &[usize]) -> Vec<usize> {
         let own = || usable.iter().copied().filter(|place| !self.series[*place].is_rival);
         let Some(last) = own().next_back() else { return usable.last().copied().into_iter().collect() };
-        // Without a link, only the agreement of revisions and clocks shows the order.
+        // A series of `+k0s.100` has no link to its parent, so its place in the order is certain only if revisions and clocks agree.
         let by_clock = own()
             .max_by_key(|place| self.end(*place).0)
             .filter(|place| *place != last && self.series[last].link.is_none());
@@ -188,7 +188,7 @@ impl Lineage {
         let own: Vec<_> = usable.iter().copied().filter(|place| !self.series[*place].is_rival).collect();
         let nearest = own.iter().filter(|place| has_begun(place)).max_by_key(|place| self.end(**place).0);
         if let Some(nearest) = nearest.filter(|_| !places.iter().any(|place| own.contains(place))) {
-            // Later series with a clock that was set back may be before the time, too.
+            // If the clock was set back, later series may also have begun before `time`.
             let last =
                 own.iter().filter(|place| *place > nearest).take_while(|place| has_begun(place)).last();
             places.extend(last.into_iter().chain([nearest]));
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_route_has_the_files_that_a_point_needs_and_stops_at_a_gap() {
-        // Each revision is made at the second of its number.
+        // In this test, revision N is made at second N.
         let archive =
             |series, second, revision| Archive::name(ARCHIVE, at(second), series, revision, &[1; 8], false);
         let changes = [

@@ -1,4 +1,4 @@
-//! The settings of scheduled backups, and the target and the names that follow from them.
+//! The settings of scheduled backups. The backup target and the names of the cluster and the machine are derived from them.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,11 +21,11 @@ const IDENTITY: &str = "/k0s/identity";
 pub struct Job {
     pub paths: Paths,
     pub settings: BackupSpec,
-    /// The file `k0s.yaml` of each archive.
+    /// The text that is saved as `k0s.yaml` in each archive.
     pub configuration: String,
     /// The configuration file, which is read again because its `spec.registries` can change without a restart.
     pub config_file: Option<PathBuf>,
-    /// Stacks that k0s writes from the configuration.
+    /// The directories of manifests (stacks) that k0s itself writes from the configuration.
     pub own_stacks: Vec<&'static str>,
 }
 

@@ -1,4 +1,4 @@
-//! The work of the controller that is in charge of `spec.backup`: one series after the other.
+//! The main loop of the controller that is in charge of `spec.backup`. It writes one series of backups after the other.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::{archiver, files, recorder};
 use crate::config::Location;
 use crate::os::failure_log::FailureLog;
 
-/// The pauses stay far below the five minutes of changes that the datastore keeps.
+/// The pauses between retries are far shorter than five minutes, which is how long the datastore keeps changes.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(10));
 /// Pause between two listings of a target that belongs to another cluster.
 const FOREIGN_EVERY: Duration = Duration::from_secs(600);
@@ -85,7 +85,7 @@ impl Job {
     }
 }
 
-/// Runs one series. Either the archiver or the recorder can end it, and the other then completes its uploads.
+/// Writes one series of backups. Either the archiver or the recorder can end the series, and the other one then completes its uploads.
 async fn serve(term: &Term<'_>, in_charge: &InCharge) {
     let is_over = watch::Sender::new(false);
     let is_continuous = term.job.settings.continuous;

@@ -31,7 +31,7 @@ use crate::pki::authorities;
 const SECRET_MODE: u32 = 0o600;
 /// Time for this controller to learn of the newest write and catch up with it. It is longer than a leader election.
 const CURRENT_WITHIN: Duration = Duration::from_secs(20);
-/// A snapshot ends with the SHA-256 of everything before.
+/// A snapshot ends with the SHA-256 digest of all its preceding bytes.
 const DIGEST_BYTES: u64 = 32;
 
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub enum BackupError {
     File(#[from] FileError),
 }
 
-/// Waits until this controller has every write that was acknowledged so far, so that a snapshot after this has them, too.
+/// Waits until this controller has every write that was acknowledged so far, so that a later snapshot includes these writes.
 pub async fn check_current(paths: &Paths) -> Result<(), BackupError> {
     match current_revision(&paths.datastore_socket(), CURRENT_WITHIN).await {
         Ok(_) => Ok(()),
@@ -68,8 +68,8 @@ pub fn write(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), 
     write_all_but(out, paths, configuration, None).map(drop)
 }
 
-/// [`write`] for backups that k0s takes by itself. It leaves out image bundles, which are large and can be downloaded again.
-/// Returns the time and the revision of the data.
+/// Like [`write`], but for backups that k0s takes by itself. It leaves out image bundles, which are large and can be downloaded
+/// again. Returns the time and the revision of the data.
 pub fn write_without_images(
     out: impl Write,
     paths: &Paths,
@@ -78,12 +78,12 @@ pub fn write_without_images(
     write_all_but(out, paths, configuration, Some("images"))
 }
 
-/// The configuration as a backup has it. `None` for an external etcd, which k0s can't save.
+/// Returns the configuration in the form in which a backup stores it. `None` for an external etcd, which k0s cannot save.
 pub fn saved_configuration(config: &K0sConfig, host: &HostAddresses, data_dir: &Path) -> Option<String> {
     let mut config = config.clone();
     match config.spec.datastore(data_dir).ok()? {
         Datastore::ExternalEtcd(_) => return None,
-        // A restore puts the data into the default file.
+        // Omit the path of the SQLite file, because a restore puts the data into the default file.
         Datastore::Sqlite { .. } => config.spec.storage.kine = None,
         _ => {}
     }
@@ -132,7 +132,8 @@ pub(super) fn write_files(out: impl Write, paths: &Paths, configuration: &str) -
     .map(drop)
 }
 
-/// Writes an archive of what `fill` adds, the configuration, the files that it names, and the origin.
+/// Writes an archive with the entries that `fill` adds, the configuration, the files that the configuration refers to, and the
+/// controller's release and flags (the origin).
 fn pack<W: Write>(
     out: W,
     paths: &Paths,
@@ -150,7 +151,8 @@ fn pack<W: Write>(
     };
     let configuration = after_move(configuration, paths).unwrap_or_else(|| configuration.to_owned());
     let filled = fill(&mut archive).and_then(|()| {
-        // Read the named files after the snapshot, so that they contain every key that the snapshot's Secrets need.
+        // Read the files that the configuration refers to after the snapshot, so that they contain every encryption key that the
+        // snapshot's Secrets need.
         let named = NamedFiles::on_machine(&configuration, paths);
         let mut small = Vec::from_iter(
             named
@@ -166,7 +168,8 @@ fn pack<W: Write>(
         Ok(named)
     });
     if filled.is_err() {
-        // Close the output: dropping the builder writes the archive's end, and a pipe's reader would take it for complete.
+        // Close the output first. Dropping the builder writes the archive's end marker, and the reader of a pipe would then take the
+        // archive for complete.
         archive.builder.get_mut().get_mut().0 = None;
         return filled;
     }
@@ -179,7 +182,7 @@ fn pack<W: Write>(
     filled
 }
 
-/// Returns the configuration with the storage to which the cluster has moved since the configuration was read, if it has moved.
+/// If the cluster has moved to another storage since the configuration was read, returns the configuration with the new storage.
 fn after_move(configuration: &str, paths: &Paths) -> Option<String> {
     let mut storage = Moves::in_use(paths)?.to_document();
     let mut document: Value = serde_saphyr::from_str(configuration).ok()?;
@@ -193,7 +196,7 @@ fn after_move(configuration: &str, paths: &Paths) -> Option<String> {
 /// A snapshot that is compared with its digest while it is read.
 struct Digested {
     snapshot: Arriving,
-    /// Bytes before the digest that were not read yet.
+    /// Number of unread bytes before the digest.
     left: u64,
     hash: Sha256,
     /// The digest that the datastore has sent.
@@ -255,7 +258,7 @@ impl<W: Write> Archive<W> {
         snapshot.check().map_err(BackupError::Datastore)
     }
 
-    /// Adds a file of exactly this length. More content than that is left out: files may grow while they are read.
+    /// Adds a file of exactly this length. Any further content is left out, because files may grow while they are read.
     fn add(&mut self, name: &Path, mode: u32, len: u64, content: impl Read) -> Result<(), BackupError> {
         let mut header = Header::new_gnu();
         header.set_mode(mode);
@@ -279,7 +282,7 @@ impl<W: Write> Archive<W> {
             let entry = entry.map_err(FileError::on("read", directory))?;
             let path = entry.path();
             let name = name.join(entry.file_name());
-            // k0s replaces files by renaming temporary ones, which may be gone by now.
+            // k0s replaces files by renaming temporary files, so a listed temporary file may be gone by now.
             let Some(found) = existing(fs::metadata(&path), &path)? else {
                 if path.is_symlink() {
                     tracing::warn!(

@@ -54,7 +54,7 @@ async fn write(
             fill(file).map_err(FileError::on("write", &path))
         })
     };
-    // Drop the file's name from the error, because it differs at each attempt.
+    // Drop the file's name from the error, because the name differs at each attempt.
     blocking(write).await.map_err(|error| error.source)
 }
 

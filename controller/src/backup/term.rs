@@ -1,6 +1,8 @@
-//! The time in which one process writes one series: how it begins, its clock, and its uploads.
+//! A term is the period in which one process writes one series of backups. This module begins a term, checks its clock, and
+//! uploads its archives.
 //!
-//! Invariant: a series is recorded in the datastore before its link goes to the target, and its other files follow after both.
+//! Invariant: a series is first recorded in the datastore. Then its link (the empty file that begins it) is uploaded, and only
+//! then its other files.
 
 use std::fs::File;
 use std::io::{self, Seek, Write};
@@ -36,7 +38,7 @@ pub struct Term<'a> {
     pub begun: Instant,
     /// The revision just before the first change of this series.
     pub after: i64,
-    /// True if the last writer may be another cluster that still runs.
+    /// True if the previous writer of the target may be another cluster that still runs. This cluster may then be a copy of it.
     pub may_be_copy: bool,
 }
 
@@ -51,7 +53,7 @@ impl<'a> Term<'a> {
         let none = Lineage::default();
         let lineage = catalog.clusters.get(&cluster).unwrap_or(&none);
         let machine = job.machine();
-        // The last attempt may have ended after its link had arrived.
+        // The previous attempt to begin a series may have been interrupted after its link had reached the target. Confirm that series now.
         BackupRecord::update(&datastore, |record| {
             lineage.links().any(|link| record.confirm(&link.series, &place))
         })
@@ -100,7 +102,7 @@ impl<'a> Term<'a> {
         let term = Term { job, datastore, link, begun: Instant::now(), after, may_be_copy };
         let claimed = term.claim(&target, &record, &place).await;
         if claimed.is_err() && !may_be_copy {
-            // The target may be full.
+            // The target may be full, so delete expired files before the next attempt.
             prune::run(job, &target, &catalog, &cluster, (&record.saved, uptime)).await.ok();
         }
         claimed.map(|()| Ok(term))
@@ -119,7 +121,9 @@ impl<'a> Term<'a> {
                 return Ok(());
             }
         }
-        Err(io::Error::other("another controller has begun a series at the same moment"))
+        Err(io::Error::other(
+            "another controller has started writing a new series of backups at the same moment",
+        ))
     }
 
     pub fn cluster(&self) -> &str {
@@ -136,14 +140,14 @@ impl<'a> Term<'a> {
         (now.duration_since(self.link.time + self.begun.elapsed()).unsigned_abs() <= DRIFT_MAX).then_some(now)
     }
 
-    /// True while this series' link is the cluster's newest link in the target.
+    /// True while this series owns the target, which means that its link is the cluster's newest link there.
     pub async fn is_owner(&self, target: &Target) -> io::Result<bool> {
         let mut names = Vec::new();
         target.list(LINKS, |name, _| names.push(name)).await?;
         Ok(self.own_in(&Catalog::of(names.into_iter(), Detail::Outline)).is_some())
     }
 
-    /// The cluster's lineage, if this series owns it.
+    /// Returns all series (the lineage) of the cluster, if this series is the one that owns the target.
     pub fn own_in<'b>(&self, catalog: &'b Catalog) -> Option<&'b Lineage> {
         catalog
             .clusters
@@ -188,7 +192,8 @@ impl<'a> Term<'a> {
     }
 }
 
-/// Checks whether the file's last revision is the same in the datastore. Returns `None` if the datastore has compacted it.
+/// Checks whether the file's last revision has the same content in the datastore. Returns `None` if the datastore
+/// has compacted that revision.
 async fn has_tail(datastore: &Client, file: &Changes, current: i64) -> io::Result<Option<bool>> {
     if file.last > current {
         return Ok(Some(false));

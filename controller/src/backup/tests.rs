@@ -55,7 +55,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// The archive with a change of its files.
+/// Returns the archive after `change` has modified its files.
 fn changed(change: impl FnOnce(&mut Files)) -> Vec<u8> {
     let mut files = files();
     change(&mut files);
@@ -124,7 +124,7 @@ fn a_target_written_by_k0s_100_is_restored_at_each_point_and_its_cluster_keeps_u
             Candidate { record: &Default::default(), target: "t", machine: "", revision, was_writing: false };
         candidate.succeed(&catalog.clusters["34a885df"], false).map(|next| next.after.unwrap().1)
     };
-    // A new cluster may have the same CA.
+    // A new cluster, which has a low revision, may have the same CA. It must not continue the old cluster's backups.
     assert_eq!([1_000_000_300, 300].map(succeed), [Ok(1_000_000_248), Err(Refusal::Ahead)]);
 }
 
@@ -268,7 +268,7 @@ async fn a_backup_needs_all_keys_and_a_quorum() {
     fs::remove_file(machine.paths.pki("sa.key")).unwrap();
     assert!(take().await.unwrap_err().to_string().contains("pki/sa.key is missing"));
 
-    // A second voter that never starts.
+    // Add a second voter that never starts, so that the datastore loses its majority.
     running.call("cluster/member/add", json!({"peerURLs": [format!("https://{}:1", *ADDRESS)]})).await;
     assert!(matches!(check_current(&machine.paths).await, Err(BackupError::NotCurrent(_))));
     running.stop().await;

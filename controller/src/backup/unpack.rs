@@ -145,7 +145,7 @@ mod tests {
             ("neither a file", archive(through(EntryType::Fifo))),
             ("neither a file", archive(through(EntryType::Block))),
             (
-                "there twice",
+                "listed twice",
                 archive(|to| ["pki/ca.key", "./pki/ca.key"].iter().for_each(|name| file(to, name))),
             ),
         ];
@@ -169,7 +169,7 @@ mod tests {
             let mut damaged = whole.clone();
             damaged[at] ^= 1;
             let directory = tempfile::tempdir().unwrap();
-            // Some bits have no effect on the content, such as those of the time in gzip's header.
+            // Flipping some bits has no effect on the content, for example in the timestamp of gzip's header.
             if unpack(damaged.as_slice(), directory.path()).is_ok() {
                 let content = fs::read(directory.path().join("pki/ca.key")).unwrap();
                 assert_eq!(content, b"content", "byte {at}");

@@ -145,7 +145,7 @@ impl Bundle {
         };
         let Some(output) = output else { return write(Path::new("-")) };
         ensure!(!output.is_dir(), "{} is a directory: name a file with --output", output.display());
-        // A link, a pipe or a device is written through, never replaced.
+        // If the output is a link, a pipe or a device, write to it directly. It must never be replaced.
         if output.symlink_metadata().is_ok_and(|found| !found.is_file()) {
             return write(&output);
         }

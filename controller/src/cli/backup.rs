@@ -92,14 +92,19 @@ impl Backup {
                 tracing::warn!("the backup may lack the newest writes: {error}");
             }
             Err(error @ BackupError::NotCurrent(_)) => {
-                return Err(error).context("no backup was taken: use another controller, or add --without-quorum to back up this \
-                    controller's own data");
+                return Err(error).context(
+                    "no backup was taken: use another controller, or add --without-quorum to back up this \
+                    controller's own data",
+                );
             }
             checked => checked?,
         }
         if is_stdout {
             let stdout = std::io::stdout();
-            ensure!(!stdout.is_terminal(), "refusing to write the archive to a terminal: use --save-path DIR");
+            ensure!(
+                !stdout.is_terminal(),
+                "refusing to write the archive to a terminal: use --save-path DIR"
+            );
             let stdout = stdout.as_fd().try_clone_to_owned().context("cannot write to standard output")?;
             return Ok(backup::write(File::from(stdout), &located.paths, &configuration)?);
         }
@@ -117,8 +122,8 @@ fn file_name(now: OffsetDateTime) -> String {
     format!("k0s_backup_{}.tar.gz", now.format(&time).expect("a date has all of these parts"))
 }
 
-/// Returns the user who runs k0s through sudo, if `directory` is theirs. That user then owns the archive and can read it, which
-/// k0sctl needs in order to download it.
+/// Returns the user who runs k0s through sudo, if that user owns `directory`. The archive then belongs to that user, so that
+/// k0sctl can read and download it.
 fn owner(directory: &Path) -> Option<Owner> {
     let uid = std::env::var("SUDO_UID").ok()?.parse().ok()?;
     let is_theirs = fs::metadata(directory).is_ok_and(|found| found.uid() == uid);

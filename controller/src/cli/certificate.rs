@@ -26,9 +26,9 @@ use crate::kubernetes::api_client;
 use crate::operation::rotation_record::{Phase, RotationRecord, RotationStore};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Time without progress after which the command stops waiting. The rotation continues without it.
+/// Time without progress after which the command stops waiting. The rotation continues without the command.
 const STALLED_AFTER: Duration = Duration::from_secs(600);
-/// Time for the datastore or the API server of this controller to answer again.
+/// The command gives up if the datastore or the API server of this controller has not answered for this long.
 const SILENT_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Args)]
@@ -127,7 +127,10 @@ impl Controller {
         work: impl AsyncFnOnce(&Controller) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let running = status::of(located)?;
-        ensure!(running.role == "controller", "run this command on a controller, because a rotation affects all machines");
+        ensure!(
+            running.role == "controller",
+            "run this command on a controller, because a rotation affects all machines"
+        );
         ensure!(
             running.version == release::K0S,
             "the running k0s is {}, but this k0s binary is {}: restart k0s first",

@@ -37,7 +37,7 @@ pub struct Check {
     logs: LogFlags,
 }
 
-/// Without targets, the pod is the server that other pods probe.
+/// The arguments of a test pod. A pod without `targets` is a server, which the other pods probe.
 #[derive(Debug, Args)]
 pub struct InPod {
     #[arg(long, default_value_t = 0)]
@@ -73,7 +73,8 @@ impl Check {
             counts: std::sync::Arc::new(|_| true),
         };
         let screen = Screen::of(std::io::stdout()).filter(|_| self.output.is_none());
-        // A script gets an unknown node as a failed probe. If the API does not answer, the check reports why.
+        // Refuse an unknown node only on a terminal: a script gets a failed probe for it. If the API does not answer, the
+        // check reports why.
         if screen.is_some()
             && !options.nodes.is_empty()
             && let Some(known) = runtime.block_on(check::node_names(&options))

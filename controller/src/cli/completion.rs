@@ -24,7 +24,7 @@ pub fn script(shell: Shell, root: Command) -> String {
         clap_complete::generate(shell, &mut root, "k0s", &mut script);
         String::from_utf8(script).expect("the help is UTF-8")
     };
-    // Our function takes the name of the generated one, which the rest of the script registers with the shell.
+    // Our shell function takes the name of the generated function, because the script registers that name with the shell.
     let wrapped =
         |script: String, own: &str| script.replacen("_k0s() {", &format!("{own}\n_k0s_generated() {{"), 1);
     match shell {

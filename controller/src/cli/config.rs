@@ -24,7 +24,7 @@ use crate::machine::service::{self, Role, Service};
 use crate::plan::check::Findings;
 use crate::run::check;
 
-/// Flags that every command of this group takes, as in upstream, also where they change nothing.
+/// Flags that every `k0s config` command accepts, as in upstream k0s, even if they have no effect on that command.
 #[derive(Debug, Args)]
 pub struct Flags {
     #[command(flatten)]
@@ -112,9 +112,9 @@ fn own_file(paths: &PathFlags) -> anyhow::Result<PathBuf> {
     bail!("nothing was checked, because {reason}: name a file with --config FILE")
 }
 
-/// Refuses a configuration with which k0s could not start anywhere. The file may be meant for another machine, so problems of
-/// this machine are only warnings. The exception is an etcd that cannot be taken over, because tools call this command before
-/// they stop the old k0s, and do not show warnings.
+/// Refuses a configuration with which k0s could not start on any machine. The file may be meant for another machine, so problems
+/// of this machine are only warnings. An etcd that cannot be taken over is still an error, because tools call this command
+/// before they stop the old k0s, and they do not show warnings.
 fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
     let warn = |warning: &str| eprintln!("Warning: {warning}");
     let restart = Restart::requested(&paths)?;
@@ -133,7 +133,7 @@ fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
     errors.extend(
         existing::check_etcd_members(&options.datastore, &options.paths).err().map(|error| error.to_string()),
     );
-    // Other users cannot read the files of root's cluster.
+    // Only root and the owner of the data directory can read the cluster's files.
     let is_readable =
         |found: Metadata| super::is_root() || found.uid() == rustix::process::geteuid().as_raw();
     match options.paths.data_dir.metadata().map_or(true, is_readable) {

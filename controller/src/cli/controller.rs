@@ -327,7 +327,7 @@ pub(super) fn positive(flag: &str, duration: GoDuration) -> anyhow::Result<Durat
     duration.with_context(|| format!("{flag} must be greater than 0"))
 }
 
-/// The command that lists the cluster's namespaces, with k0s called in the same way as now.
+/// Returns the command that lists the cluster's namespaces. It has the same program name and directory flags as this process.
 fn next_command(choices: &PathChoices) -> String {
     let program = std::env::args().next().unwrap_or_else(|| "k0s".to_owned());
     let mut words = vec![program, "kubectl".to_owned()];

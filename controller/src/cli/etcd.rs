@@ -125,7 +125,7 @@ struct Status {
     #[serde(skip_serializing_if = "Option::is_none")]
     leader: Option<String>,
     term: u64,
-    /// The last change in this member's log. `applied_index` is the last change in its database.
+    /// The index of the last entry in this member's log. `applied_index` is that of the last entry applied to its database.
     index: u64,
     applied_index: u64,
     database_bytes: u64,
@@ -151,7 +151,7 @@ impl Etcd {
         let own_address = match &datastore {
             Datastore::Raft { peer_address, .. } => peer_address.clone(),
             Datastore::ExternalEtcd(_) => bail!("command 'k0s etcd' does not support external etcd cluster"),
-            // These commands have no use for an address.
+            // The maintenance commands do not need this controller's peer address.
             _ if matches!(self.command, EtcdCommand::Maintenance(_)) => String::new(),
             Datastore::Postgres(_) | Datastore::Mysql(_) => bail!(
                 "wrong storage type: this cluster's datastore is {}, which has no members: all controllers use one database. To \
@@ -334,7 +334,7 @@ async fn reconnect(members: &Members, addresses: &[String], paths: &Paths) -> an
     Ok(())
 }
 
-/// Describes what is still missing, or returns `None` once every member takes part and is listed at its own address.
+/// Says which members have not been reached yet. Returns `None` once every member is healthy and is listed at its own address.
 async fn unreached(members: &Members) -> Option<String> {
     let Ok((group, progress)) = tokio::try_join!(members.list(), members.progress()) else {
         return Some(NO_QUORUM.to_owned());

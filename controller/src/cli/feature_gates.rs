@@ -19,7 +19,9 @@ fn check(gate: &str) -> Result<(), String> {
         "" if gate.trim().is_empty() => Ok(()),
         KNOWN if BOOLEANS.contains(&value.trim().to_lowercase().as_str()) => Ok(()),
         KNOWN => Err(format!("write {KNOWN}=true")),
-        _ => Err(format!("the only feature gate of k0s is {KNOWN}: set the feature gates of Kubernetes in spec.featureGates")),
+        _ => Err(format!(
+            "the only feature gate of k0s is {KNOWN}: set the feature gates of Kubernetes in spec.featureGates"
+        )),
     }
 }
 

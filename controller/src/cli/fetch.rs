@@ -17,7 +17,7 @@ use crate::config::release;
 use crate::upgrade::artifacts::expected;
 use crate::upgrade::download::{self, Source};
 
-/// The crate that this program was built from. `cargo install --git` keeps it among cargo's own files.
+/// The directory of the crate that this program was built from. `cargo install --git` keeps it among cargo's own files.
 const SOURCE_DIR: &str = env!("K0S_SOURCE_DIR");
 
 #[derive(Debug, Args)]
@@ -35,7 +35,10 @@ impl Fetch {
     pub fn run(self) -> anyhow::Result<()> {
         files::use_usual_umask();
         self.logs.install();
-        ensure!(!executables::has_programs_inside(), "there is nothing to fetch, because this k0s binary already includes its programs");
+        ensure!(
+            !executables::has_programs_inside(),
+            "there is nothing to fetch, because this k0s binary already includes its programs"
+        );
         let paths = Paths::resolve(self.paths.choices(), super::is_root())?;
         Purpose::Data.of(&paths.data_dir).claim(Access::new(0o755))?;
         check_replaceable(&paths)?;
@@ -90,7 +93,9 @@ async fn from_release(address: &Source, paths: &Paths, dir: &Path) -> anyhow::Re
     };
     let bundle = dir.with_file_name("k0s");
     let source = get("k0s", &bundle).await?;
-    Payload::open(&bundle)?.context("the k0s binary at this address does not include the programs")?.unpack(dir)?;
+    Payload::open(&bundle)?
+        .context("the k0s binary at this address does not include the programs")?
+        .unpack(dir)?;
     let version = Command::new(dir.join(payload::PROGRAM))
         .arg("version")
         .output()

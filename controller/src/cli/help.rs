@@ -110,7 +110,7 @@ fn add_groups(page: &mut Page, root: &Command) {
     }
 }
 
-/// `width` is the least width of the names, so that several lists can be aligned.
+/// `width` is the minimum width of the column of names, so that several lists can be aligned.
 fn add_commands<'a>(
     page: &mut Page,
     heading: &str,
@@ -172,7 +172,7 @@ mod tests {
         std::iter::once(path.to_owned()).chain(below).collect()
     }
 
-    /// Parses each call of k0s in a line for a shell, and returns the paths of the commands that it calls.
+    /// Parses each call of k0s in a shell command line, and returns the names of the called commands, such as `k0s token create`.
     fn called_in(line: &str) -> Vec<String> {
         let words = shlex::split(line).expect(line);
         let calls = words.split(|word| ["|", ">", "&&"].contains(&word.as_str()));

@@ -170,7 +170,7 @@ impl Query<'_> {
 
     /// Returns a client of the API server of the controller on this machine.
     fn client(&self) -> anyhow::Result<Client> {
-        // Only a running k0s has the configuration with the address of its API.
+        // Fail if k0s is not running, because the API's address must come from the configuration of the running k0s.
         status::of(&self.located)?;
         let api = self.located.config(&Source::Default)?.spec.api;
         self.source.runtime().block_on(async {

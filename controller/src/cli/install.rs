@@ -100,7 +100,7 @@ impl Install {
         check_start(&definition, controller.as_ref(), node)?;
         let paths = controller.as_ref().map(|options| &options.paths).or(node.map(|node| &node.paths));
         let has_control_plane = controller.as_ref().is_some_and(|options| !options.is_witness);
-        // A witness without pods runs no other program.
+        // Skip the check of the programs on a witness without pods, because it runs no other program.
         let paths = paths.filter(|_| has_control_plane || node.is_some());
         if let Some(doubt) = paths.and_then(|paths| check::machine::doubts(paths, has_control_plane)) {
             tracing::warn!("the service will not start until this problem is fixed: {doubt}");

@@ -1,7 +1,7 @@
-//! Finds the k0s that a command refers to: the running one, or the one that these flags would start.
+//! Finds the k0s that a command refers to: the running instance, or the instance that the command's flags would start.
 //!
 //! Invariant: the order of precedence is a flag, then a running instance, then an installed service, then the defaults.
-//! `situation` describes what was found: the role of this machine, the state of k0s, and this user's permission.
+//! The module `situation` describes what was found: the role of this machine, the state of k0s, and this user's permission.
 
 mod situation;
 
@@ -20,7 +20,7 @@ pub struct Located {
     pub paths: Paths,
     /// The start options of the running instance, if one was found.
     running: Option<Box<RuntimeConfigSpec>>,
-    /// A lock file at the usual place that belongs to another user, whose k0s may be running.
+    /// A lock file in the usual directory, if that file belongs to another user. That user's k0s may be running.
     pub hidden: Option<PathBuf>,
     /// The directories that the command line has named.
     choices: PathChoices,

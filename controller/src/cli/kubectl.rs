@@ -73,8 +73,9 @@ pub fn become_it(mut command: Command) -> anyhow::Result<()> {
     Err(error).with_context(|| format!("cannot run {}", command.get_program().display()))
 }
 
-/// Returns the administrator's kubeconfig if it passes [`check_kubeconfig`]. If it does not, a command that needs no cluster gets
-/// an empty kubeconfig, because kubectl reads the file for such commands too, and [`Connects::of`] only guesses.
+/// Returns the administrator's kubeconfig if it passes [`check_kubeconfig`]. Otherwise, a command that needs no cluster gets an
+/// empty kubeconfig. It must not get the untrusted file, because kubectl reads its kubeconfig for every command, and
+/// [`Connects::of`] only guesses which commands need a cluster.
 fn kubeconfig_for(arguments: &[OsString], located: &Located) -> anyhow::Result<PathBuf> {
     let connects = Connects::of(arguments);
     if let Err(error) = check_kubeconfig(located) {

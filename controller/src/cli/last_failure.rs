@@ -16,8 +16,8 @@ fn file(paths: &Paths) -> PathBuf {
     paths.logs_dir().join("last-failure")
 }
 
-/// Runs a controller or a worker, and keeps its error. Nothing is written on a machine where k0s has never run, or while another
-/// k0s uses the data directory. A failure to write is ignored, because the error is printed anyway.
+/// Runs a controller or a worker, and saves its error in a file. Nothing is written on a machine where k0s has never run, or
+/// while another k0s uses the data directory. A failure to write is ignored, because the error is printed anyway.
 pub fn remember(choices: PathChoices, run: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     // Test the lock first, because this process keeps its own lock until it exits.
     let paths = Paths::resolve(choices, super::is_root()).ok().filter(|paths| !is_locked(&paths.data_dir));
@@ -34,7 +34,7 @@ pub fn read(paths: &Paths) -> Option<String> {
     fs::read_to_string(file(paths)).ok()
 }
 
-/// The first and the last line. An error that quotes the output of a component usually has the cause at its end.
+/// Returns the first and the last line of an error. If the error quotes a component's output, the cause is usually at the end.
 fn summary(error: &str) -> String {
     let mut lines = error.lines().map(str::trim).filter(|line| !line.is_empty());
     let mut text = Vec::from_iter(lines.next().into_iter().chain(lines.next_back())).join(" ");

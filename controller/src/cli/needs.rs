@@ -1,8 +1,9 @@
-//! Lists each command's requirements on the machine, and words the advice for a machine that does not meet them.
+//! Lists what each command requires of the machine, and writes the advice for a machine that does not meet the requirements.
 //!
-//! Invariant: [`NEEDS`] has a row for every command, which a test checks, and `cli::run` applies that row around the command.
-//! A command is refused before it begins only if it cannot work, as on a machine with the wrong role. Otherwise it runs, and
-//! the [`Situation`] explains its failure. A wrong guess about the situation therefore never stops a command that would work.
+//! Invariant: [`NEEDS`] has a row for every command, which a test checks. `cli::run` uses that row before and after the command.
+//! A command is refused before it begins only if it cannot work, for example on a machine with the wrong role. Otherwise it runs,
+//! and a failure is explained from the machine's role and state (the [`Situation`]). A wrong guess about the machine therefore
+//! never stops a command that would work.
 
 use std::io;
 
@@ -23,7 +24,8 @@ enum Need {
     Nothing,
     /// Permission to use the files of k0s, on a machine of any role.
     Files,
-    /// As [`Need::Files`]. Without the permission, the command would take a running k0s for a stopped one, so it must not begin.
+    /// Like [`Need::Files`], but checked before the command begins. Without the permission, the command would mistake a running
+    /// k0s for a stopped one.
     Ownership,
     /// A running k0s of any role.
     Process,
@@ -31,21 +33,23 @@ enum Need {
     Keys,
     /// A running controller or witness.
     Cluster,
-    /// A backup target or the local history: that of a controller, unless a flag or this machine's configuration names a target.
+    /// A backup target or the local history. The command must run on a controller, unless a flag or this machine's configuration
+    /// names a backup target.
     Backups,
 }
 
-/// The behaviour of a command on a witness that meets its [`Need`].
+/// What a command does on a witness, if the witness meets the command's [`Need`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnWitness {
-    /// The command concerns only this machine, reaches the cluster through the datastore or the relayed API, or asks the cluster
-    /// for the role of each machine. Output for other machines takes its address from `witness::api_for_others`.
+    /// The command works, because it concerns only this machine, reaches the cluster through the datastore or the relayed API, or
+    /// asks the cluster for the role of each machine. Output that is meant for other machines takes the API's address from
+    /// `witness::api_for_others`.
     Works,
     /// The command is refused unless a flag or the witness's configuration names a backup target that this machine can reach.
     NeedsTarget,
-    /// As [`OnWitness::NeedsTarget`], and a configured target must have continuous backups.
+    /// Like [`OnWitness::NeedsTarget`]. If the target comes from the configuration, it must also have continuous backups.
     NeedsChanges,
-    /// The command is refused if this switch is given, for this reason.
+    /// The command is refused if a certain switch is given. The fields are the switch's name and the reason for the refusal.
     RefusedWith(&'static str, &'static str),
 }
 
@@ -75,8 +79,8 @@ const NEEDS: &[(Need, OnWitness, &[&str])] = &[
             "worker",
         ],
     ),
-    // These commands run another program. Its arguments and KUBECONFIG decide what they need, so they call `obstacle_to_kubectl`
-    // or `obstacle_to_ctr`.
+    // These commands run another program. What they need depends on that program's arguments and on KUBECONFIG, so they call
+    // `obstacle_to_kubectl` or `obstacle_to_ctr` themselves.
     (Need::Nothing, OnWitness::Works, &["config edit", "config status", "ctr", "kubectl"]),
     (
         Need::Files,
@@ -162,7 +166,7 @@ pub fn check(mut matches: &ArgMatches) -> anyhow::Result<Requirement> {
         Some((need, on_witness, _)) => (*need, *on_witness),
     };
     let requirement = Requirement { need, choices: PathFlags::from_arg_matches(matches)?.choices() };
-    // A command that needs the running k0s reports this error itself, and the other commands work in spite of it.
+    // Ignore a failure to locate k0s. A command that needs the running k0s reports it, and the other commands work anyway.
     let Ok(located) = instance::locate(requirement.choices.clone()) else { return Ok(requirement) };
     let is_worker = located.role() == Some(Role::Worker);
     let cannot_work = match need {
@@ -197,8 +201,8 @@ impl Requirement {
         Requirement { need: Need::Nothing, choices: PathChoices::default() }
     }
 
-    /// Adds the cause to the error of a command whose need is not met. The cause replaces an error that is only its symptom, such
-    /// as a missing file or a refused connection. Other errors stay, because they may be about the user's input.
+    /// Adds the cause to the error of a command whose need is not met. If the error is only a symptom of that cause, such as a
+    /// missing file or a refused connection, it is replaced. Other errors are kept, because they may be about the user's input.
     pub fn explain(self, error: anyhow::Error) -> anyhow::Error {
         if self.need == Need::Nothing {
             return error;
@@ -214,7 +218,7 @@ impl Requirement {
                 || cause.is::<MembersError>()
                 || cause.is::<kube::Error>()
         });
-        // Many commands work during a start, so the start may not be the cause of this error.
+        // Keep the error while k0s is starting: many commands work during a start, so the error may have another cause.
         match is_symptom && situation.state != State::Starting {
             true => anyhow!(advice),
             false => anyhow!("{}\n{advice}", super::chain(&error)),
@@ -222,7 +226,7 @@ impl Requirement {
     }
 }
 
-/// Returns the reason why kubectl cannot use the cluster of this machine, if the situation has one.
+/// Returns the reason why kubectl cannot use the cluster of this machine, if the machine's role or state explains it.
 pub fn obstacle_to_kubectl(located: &Located) -> Option<String> {
     let situation = located.situation();
     if situation.role == Some(Role::Worker) {
@@ -232,7 +236,7 @@ pub fn obstacle_to_kubectl(located: &Located) -> Option<String> {
     advice(need, &situation, &located.paths, &located.flags())
 }
 
-/// Returns the reason why the containerd of this machine does not run, if the situation has one.
+/// Returns the reason why the containerd of this machine does not run, if the machine's role or state explains it.
 pub fn obstacle_to_ctr(located: &Located) -> Option<String> {
     obstacle(Need::Process, located)
 }
@@ -241,7 +245,7 @@ fn obstacle(need: Need, located: &Located) -> Option<String> {
     advice(need, &located.situation(), &located.paths, &located.flags())
 }
 
-/// Returns what keeps a command with this need from working, and the remedy. `flags` are added to the commands that it quotes.
+/// Returns the reason why a command with this need cannot work, and the remedy. `flags` are added to the remedy's commands.
 fn advice(need: Need, situation: &Situation, paths: &Paths, flags: &str) -> Option<String> {
     const TO_FIND_A_CLUSTER: &str =
         "start one with `k0s controller`, or name the data directory of a cluster with --data-dir DIR";

@@ -30,7 +30,7 @@ impl Process {
         };
         let peer = stream.peer_cred().context("cannot identify the running k0s")?;
         let pid = peer.pid().and_then(Pid::from_raw).context("cannot identify the running k0s")?;
-        // Compare the owners, because another user could have made the socket a symlink to that of root's k0s.
+        // Compare the owners, because another user could have replaced the socket with a symlink to the socket of root's k0s.
         let owner = fs::symlink_metadata(socket).context("cannot inspect the status socket")?.uid();
         if owner != peer.uid() {
             bail!("{} belongs to uid {owner}, but uid {} answers on it", socket.display(), peer.uid());

@@ -32,7 +32,7 @@ const SHARED: [(&str, &str, &str); 6] = [
     ("times", "restore", "at at-revision"),
 ];
 
-/// An entry of [`SHARED`] as rows of a table. A command links to it only if it has all of these rows, word for word.
+/// An entry of [`SHARED`] as rows of a table. A command links to the group only if it has all of these rows, word for word.
 struct Group {
     subject: &'static str,
     rows: Vec<String>,

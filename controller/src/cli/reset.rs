@@ -2,8 +2,8 @@
 //!
 //! If k0s is installed as a service, the reset removes the directories that the service's definition names.
 //!
-//! Invariant: it never removes other directories in their place, because the definition is the only record of the service's
-//! directories, and the reset removes the definition too.
+//! Invariant: the reset never removes other directories instead of the service's. The definition is the only record of the
+//! service's directories, and the reset removes the definition too.
 
 use std::path::{Path, PathBuf};
 

@@ -67,7 +67,7 @@ fn restart_service(service: Service, paths: &Paths) -> anyhow::Result<()> {
 }
 
 fn restart_process(process: &Process, running: &Status, paths: &Paths) -> anyhow::Result<()> {
-    // Without this announcement, the signal would end k0s.
+    // A k0s that can restart itself has announced that in a file. Any other k0s would just exit at the signal.
     ensure!(
         guard::announced(paths).is_some(),
         "this k0s cannot restart itself, because it has read its configuration or token from standard input, or is an \

@@ -101,7 +101,11 @@ impl Restore {
                 origin.flags.iter().flat_map(|flag| shlex::try_quote(flag)).map(|flag| format!(" {flag}")),
             );
             if origin.release != release::K0S {
-                tracing::warn!("the cluster ran k0s {}, and this k0s binary is {}", origin.release, release::K0S);
+                tracing::warn!(
+                    "the cluster ran k0s {}, and this k0s binary is {}",
+                    origin.release,
+                    release::K0S
+                );
             }
         }
         let given = self.paths.choices();
@@ -166,7 +170,7 @@ fn as_service(flags: &str) -> Option<String> {
     Some(format!("k0s install controller{force}{flags} && k0s start"))
 }
 
-/// Returns the reason why the kube-apiserver of `paths` must not run on the restored data, if the releases do not fit.
+/// Returns the reason why the kube-apiserver in `paths` must not run on the restored data, if their releases are incompatible.
 pub fn skew(restore: &backup::Restore<'_>, paths: &Paths) -> anyhow::Result<Option<String>> {
     let Some(server) = super::runtime()?.block_on(Program::ask(paths, KUBE_APISERVER)) else {
         return Ok(None);
@@ -184,14 +188,14 @@ fn advise_on_backups(configuration: &[u8]) {
     }
 }
 
-/// Writes the configuration without destroying anything. It refuses a file with other content, and writes through a link, a pipe
-/// or a character device.
+/// Writes the configuration without destroying anything. An existing file with other content is refused. If `file` is a link, a
+/// pipe or a character device, the configuration is written to it directly.
 fn save(file: &Path, configuration: &[u8]) -> anyhow::Result<()> {
     let failed = || format!("cannot write the configuration to {}", file.display());
     let found = fs::metadata(file).ok();
     if let Some(found) = &found {
         let is_filled = found.is_file() && found.len() > 0;
-        // A repeated restore finds the file that it has written before.
+        // Accept a file with the same content, because an earlier attempt at this restore may have written it.
         if is_filled
             && found.len() == configuration.len() as u64
             && fs::read(file).with_context(failed)? == configuration

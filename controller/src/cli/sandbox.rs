@@ -103,7 +103,7 @@ impl Sandbox {
             command
         });
         family::keep(sandbox, command, || {
-            eprintln!("{ready}, and Ctrl-C removes it. To use it, set KUBECONFIG to this file:");
+            eprintln!("{ready}. Press Ctrl-C to remove the sandbox. To use it, set KUBECONFIG to this file:");
             print(&format!("{}\n", kubeconfig.display()))
         })
     }

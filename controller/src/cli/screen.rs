@@ -1,7 +1,7 @@
 //! Lays out text for a terminal: colours, wrapped paragraphs and tables.
 //!
 //! Invariant: a [`Page`] contains no control characters other than its own colours and line breaks. A line is wider than the
-//! terminal only if a single word of a paragraph is, because a path or a URL must stay in one piece to be copied.
+//! terminal only if a single word of a paragraph is too wide, because a path or a URL must stay in one piece to be copied.
 //!
 //! Only [`Screen::of`] looks at the process. `output` writes the pages.
 
@@ -12,10 +12,10 @@ use std::os::fd::AsFd;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 use worker::host::text::printable;
 
-/// The width of a pipe, and of a terminal that does not know its size, such as a serial line.
+/// The width that is assumed for a pipe, and for a terminal that does not know its size, such as a serial line.
 const DEFAULT_COLUMNS: usize = 80;
 const COLUMNS_MIN: usize = 20;
-/// If a table leaves less room than this for its notes, they stand below their rows.
+/// If a table leaves fewer columns than this for its notes, each note is printed below its row.
 const NOTE_COLUMNS_MIN: usize = 30;
 /// The space between the columns of a table, and the indentation of continued lines.
 const GAP: usize = 2;
@@ -36,7 +36,7 @@ pub enum Tone {
     Bad,
 }
 
-/// Text in one tone, without control characters.
+/// Text in one style ([`Tone`]), without control characters.
 #[derive(Debug, Clone)]
 pub struct Span {
     tone: Tone,
@@ -206,7 +206,7 @@ fn pieces(word: Span, room: usize) -> Vec<Span> {
     pieces
 }
 
-/// Fills lines with words. Neighbours in the same tone become one span, so that no colour code stands between them.
+/// Fills lines with words. Adjacent words in the same style become one span, so that there is no colour code between them.
 fn wrap(words: Vec<Span>, room: usize) -> Vec<Vec<Span>> {
     let width = |line: &[Span]| line.iter().map(|span| span.text.width()).sum::<usize>();
     let mut lines: Vec<Vec<Span>> = Vec::new();

@@ -46,8 +46,10 @@ fn start(service: Service, verb: &str) -> anyhow::Result<()> {
             Tone::Good.of(format!("{verb} the service {}.", service.role.service_name())),
             Tone::Plain.of("k0s is now starting in the background."),
         ]);
-        let mut steps =
-            vec![("k0s status", "Show whether this machine is ready"), ("k0s logs -f", "Follow the log while k0s starts")];
+        let mut steps = vec![
+            ("k0s status", "Show whether this machine is ready"),
+            ("k0s logs -f", "Follow the log while k0s starts"),
+        ];
         let is_witness =
             service.arguments().is_ok_and(|arguments| super::usage::is_on(&arguments, "--witness"));
         if service.role == Role::Controller && !is_witness {

@@ -88,9 +88,10 @@ fn node(paths: PathFlags, format: Option<Format>) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the operations in flight whose records can be read quickly. The rest of the status reports what does not answer.
+/// Returns the running operations whose records can be read quickly. If the datastore or the API does not answer, the rest of
+/// the status reports that.
 fn operations(located: &Located) -> anyhow::Result<Vec<InFlight>> {
-    // The running k0s may be of another release, whose configuration this one refuses.
+    // The running k0s may be of another release, and this release may refuse its configuration.
     let Ok(config) = located.config(&Source::Default) else { return Ok(Vec::new()) };
     let surveyor = Surveyor::of(&located.paths, &config.spec);
     Ok(super::runtime()?.block_on(surveyor.read(OPERATIONS_READ_WITHIN)).running)
@@ -119,7 +120,7 @@ fn facts(Document { status, operations, is_witness }: &Document) -> String {
         text += "Witness: true\n";
     }
     if status.workloads {
-        // Scripts wait for the first of these lines.
+        // Scripts wait for the line `Kube-api probing successful`.
         let status::ConnectionStatus { success, message } = &status.worker_to_api;
         text += &format!("Kube-api probing successful: {success}\nKube-api probing last error:  {message}\n");
     }

@@ -65,7 +65,7 @@ impl Sysinfo {
 }
 
 /// Checks the routes, the firewall and containerd's programs. It uses the configuration of the running controller, or else the
-/// default file. A worker that has joined has no configuration, and its status compares the routes with the cluster's ranges.
+/// default file. A worker that has joined has no configuration, so there `k0s status` compares the routes with the cluster's ranges.
 fn of_surroundings(roles: Roles, data_dir: PathBuf) -> Vec<Finding> {
     const BGP_PORT: u16 = 179;
     let located =
@@ -103,7 +103,7 @@ fn of_surroundings(roles: Roles, data_dir: PathBuf) -> Vec<Finding> {
     all.into_iter().flatten().collect()
 }
 
-/// Returns the line that counts the findings, and the findings to repeat below it: the warnings and then the failures.
+/// Returns the summary line with the counts, and the findings to repeat below that line: first the warnings, then the failures.
 fn summary(findings: &[Finding]) -> (String, Vec<&Finding>) {
     let (failures, warnings): (Vec<&Finding>, Vec<&Finding>) = findings
         .iter()

@@ -51,7 +51,7 @@ pub struct TargetFlags {
     s3_use_metadata_service: bool,
 }
 
-/// One of the histories in a target.
+/// The flags that choose one of the histories in a backup target.
 #[derive(Debug, Clone, Args)]
 pub struct ChoiceFlags {
     /// Archive to start from, as `k0s backup list` names it [default: the newest suitable archive]
@@ -62,7 +62,7 @@ pub struct ChoiceFlags {
     series: Option<String>,
 }
 
-/// A state of the cluster in the past.
+/// The flags that choose a past state of the cluster.
 #[derive(Debug, Clone, Args)]
 pub struct PointFlags {
     /// Point in time: '2027-01-05 14:02' or 14:02 in this machine's time zone, RFC 3339, or an age such as 10m [default: the newest state]

@@ -17,7 +17,7 @@ use crate::config::{DatastoreKind, GoDuration, K0sConfig, Source};
 use crate::join::token;
 use crate::kubernetes::api_client;
 
-/// `--wait`: attempts and the pause between them.
+/// The number of attempts with `--wait`, and the pause between attempts.
 const WAIT: (u32, Duration) = (120, Duration::from_secs(1));
 /// Time for kube-apiserver to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);

@@ -31,7 +31,7 @@ use crate::upgrade::trial::probes::Prober;
 use crate::upgrade::{self, Installed, Wanted, guard};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Time for k0s to stop and start, which it does twice in an upgrade that fails.
+/// Time for k0s to stop and start again. A failed upgrade restarts k0s twice.
 const RESTART_WITHIN: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Args)]
@@ -254,7 +254,10 @@ async fn roll_back(located: &Located, installed: &Installed, running: Option<Sta
             bail!(reason);
         }
         machine::roll_back(paths, installed, BY_HAND.to_owned())?;
-        eprintln!("rolled back: {} is now the k0s binary from before the last upgrade", installed.0.display());
+        eprintln!(
+            "rolled back: {} is now the k0s binary from before the last upgrade",
+            installed.0.display()
+        );
         if installed.rolled_back().exists() {
             eprintln!(
                 "the newer binary is kept as {}: use it for `restore --replace` if the older binary refuses the data",
@@ -263,7 +266,7 @@ async fn roll_back(located: &Located, installed: &Installed, running: Option<Sta
         }
         restart(paths, running).await
     };
-    // A rollback during a trial only cancels the running upgrade, so it does not count as a new operation.
+    // A rollback while the new release is on trial only cancels the running upgrade, so it does not count as a new operation.
     if UpgradeRecord::is_on_trial(paths) {
         return roll_back.await;
     }
@@ -280,7 +283,7 @@ fn by_hand<'a>(located: &'a Located, running: Option<&Status>, change: Change) -
     }
 }
 
-/// Waits for the end of the trial with this ID, and fails unless the trial passes.
+/// Waits for the end of the trial (the test period of the new release) with this ID, and fails unless the trial passes.
 async fn wait_for_trial(paths: &Paths, id: &str, within: Duration) -> anyhow::Result<()> {
     let _bar = progress::waiting("waiting for the end of the trial");
     let deadline = Instant::now() + within + 2 * RESTART_WITHIN;
@@ -296,7 +299,9 @@ async fn wait_for_trial(paths: &Paths, id: &str, within: Duration) -> anyhow::Re
             }
         }
     }
-    bail!("the trial has not ended: see `k0s status`. If k0s is stopped, the trial continues at its next start")
+    bail!(
+        "the trial has not ended: see `k0s status`. If k0s is stopped, the trial continues at its next start"
+    )
 }
 
 /// Waits for the components' second restart, which happens once all controllers have the new minor release.
@@ -310,7 +315,7 @@ async fn wait_for_end_of_emulation(prober: &Prober) {
     }
 }
 
-/// Describes the file to fetch. Its checksum is the given one, or else that in the `.sha256` file beside it.
+/// Describes the file to fetch. Its checksum is `sha256` if that is given, or else it is read from the file's `.sha256` file.
 async fn wanted(source: &str, sha256: Option<&String>, hint: &'static str) -> anyhow::Result<Wanted> {
     let source = Source::parse(source).map_err(anyhow::Error::msg)?;
     let sha256 = match (sha256, &source) {
@@ -323,7 +328,7 @@ async fn wanted(source: &str, sha256: Option<&String>, hint: &'static str) -> an
     Ok(Wanted { source, sha256, version: None })
 }
 
-/// Restarts k0s if it runs, and waits until it answers again. It does not wait until k0s is ready, and says so.
+/// Restarts k0s if it is running, and waits until it answers again. It tells the user that k0s may not be ready yet.
 async fn restart(paths: &Paths, running: Option<Status>) -> anyhow::Result<()> {
     let Some(running) = running else {
         eprintln!("k0s is not running: its next start uses that binary");

@@ -106,7 +106,7 @@ pub fn is_on(arguments: &[String], switch: &str) -> bool {
     arguments.iter().rev().find_map(state).unwrap_or(false)
 }
 
-/// The commands or flags that may have been meant: those that begin with the name, or differ from it in two letters at most.
+/// Suggests the commands or flags that the user may have meant: those that begin with `name`, or differ in at most two letters.
 fn suggestions(known: impl Iterator<Item = String>, name: &str) -> String {
     let name = name.to_lowercase();
     let name = SYNONYMS.iter().find(|(word, _)| *word == name).map_or(&*name, |(_, ours)| ours);
@@ -231,7 +231,7 @@ fn with_shorthand(long: &str, command: &Command) -> String {
     short.map_or_else(|| format!("--{long}"), |short| format!("-{short}, --{long}"))
 }
 
-/// clap's own words without the usage text, which upstream does not print with an error either.
+/// Returns clap's own message without the usage text. Upstream k0s does not print the usage with an error either.
 fn clap_message(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);

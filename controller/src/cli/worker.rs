@@ -159,7 +159,7 @@ pub fn token_source(argument: Option<String>, file: Option<PathBuf>) -> anyhow::
 }
 
 impl NodeFlags {
-    /// Builds the settings of the worker role. `pause` is the pause image to use until the cluster names its own.
+    /// Builds the settings of the worker role. `pause` is the pause image to use until the node learns the cluster's pause image.
     pub fn options(
         self,
         paths: Paths,

@@ -30,7 +30,7 @@ pub const METRICS_SERVER: &str = "metricserver";
 /// Names of the stacks of Calico and of its CRDs. With another provider, the user may install Calico under these names.
 pub const CALICO: &str = "calico";
 pub const CALICO_DEFINITIONS: &str = "calico_init";
-/// Names of the stacks that [`all`] returns with every provider.
+/// Names of the stacks that [`all`] returns whatever the network provider is.
 pub const STACKS: [&str; 5] = ["coredns", "konnectivity", "kubeproxy", KUBE_ROUTER, METRICS_SERVER];
 
 /// Everything that the addons depend on.
@@ -130,7 +130,7 @@ pub fn all(inputs: &Inputs<'_>) -> Vec<Addon> {
         ),
     ];
     if network.provider == Provider::Calico {
-        // Calico does not use the shared shim, so that its pods stay as close to upstream's as possible.
+        // Calico's pods do not use the shared containerd shim, so that they stay as close to those of upstream k0s as possible.
         let mut objects = calico::objects(inputs);
         let patches = network.calico.as_ref().map(|calico| calico.patches.as_slice()).unwrap_or_default();
         let objects = match is_enabled("network-provider") {

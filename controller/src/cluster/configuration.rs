@@ -201,7 +201,8 @@ fn load(facts: &Facts, mut object: Value, left_out: &mut Vec<String>) -> Result<
     if let Some(installed) = facts.replaced {
         match object.pointer_mut(PROVIDER) {
             Some(field) if installed == Provider::KubeRouter => *field = installed.as_str().into(),
-            // Calico's settings may have been removed from the object too, and their defaults may describe a different network.
+            // Calico cannot be kept in this way: its settings may have been removed from the object too, and their defaults may
+            // describe a different network.
             _ => return Err(refusal(installed, &facts.provider)),
         }
         left_out.push(refusal(installed, &facts.provider));

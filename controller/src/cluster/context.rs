@@ -1,4 +1,4 @@
-//! The values that parts share: this controller's settings, its client, and the results that one part hands to another.
+//! The values that the controller's parts share: its settings, its client, and the results that one part hands to another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -33,7 +33,7 @@ pub struct Controller {
     /// The earlier minor release of Kubernetes that the components emulate, if any.
     pub emulated: watch::Sender<Option<u32>>,
     pub in_use: watch::Receiver<InUse>,
-    /// Parts call [`Controller::members`], because a move may have replaced the raft group.
+    /// Parts must call [`Controller::members`] instead of using this field, because a move may have replaced the raft group.
     pub(super) members: Members,
     /// This controller's configuration as it was read from `k0s.yaml`.
     pub own: Arc<K0sConfig>,
@@ -61,7 +61,7 @@ impl Controller {
         self.settings.identity(self.own.spec.api.address)
     }
 
-    /// Returns this controller's key, in the form that [`leases::key`] returns.
+    /// Returns the key that identifies this controller, in the form that [`leases::key`] returns.
     pub fn key(&self) -> String {
         leases::lease(&self.identity())
     }

@@ -27,7 +27,7 @@ pub struct Facts {
 #[derive(Debug)]
 pub enum Step {
     Create(CustomResourceDefinition),
-    /// Tells the waiting parts that the kind is served. The step fails until that is true.
+    /// Tells the waiting parts that the API serves the kind. The step fails as long as the kind is not served.
     Announce(CustomResourceDefinition),
 }
 
@@ -90,7 +90,8 @@ impl Part for Definitions {
                 let kind = GroupVersionKind::gvk(&spec.group, &spec.versions[0].name, &spec.names.kind);
                 let objects =
                     Api::<DynamicObject>::all_with(self.cx.client.clone(), &ApiResource::from_gvk(&kind));
-                // List without a limit. A limited list would bypass the server's cache, which refuses other lists while it fills.
+                // List without a limit. A list with a limit would bypass the API server's cache, and so would succeed while that cache is
+                // still filling and refuses other lists.
                 let listed = objects.list_metadata(&ListParams::default()).await;
                 listed.map(|_| self.cx.served.send_modify(|served| served.extend([definition.name_any()])))
             }

@@ -38,13 +38,13 @@ pub(crate) enum ObjectState {
 
 impl Desired {
     /// Returns the configuration for the objects that k0s maintains in the API, or `None` if they must stay unchanged for now.
-    /// This controller's `k0s.yaml` may differ from the configuration that they were created with. And until the controllers
-    /// are counted, every start would briefly change the objects.
+    /// There are two reasons for `None`. This controller's `k0s.yaml` may differ from the configuration that the objects were
+    /// created with. And before the controllers are counted, every start would change the objects for a moment.
     ///
     /// With several controllers and no external load balancer, node-local load balancing is enabled: kube-proxy and the
     /// konnectivity agents accept only one address, but must reach every controller.
     ///
-    /// The objects are hardened if any controller is, so that they do not depend on which controller leads.
+    /// The objects are hardened if any controller has `spec.hardening`, so that they do not depend on which controller leads.
     pub(crate) fn of_objects(&self) -> Option<K0sConfig> {
         let is_known = self.object == ObjectState::Used && self.census.is_some();
         let mut config = is_known.then(|| K0sConfig::clone(&self.config))?;

@@ -76,7 +76,7 @@ pub enum Step {
     Declare(Box<Declaration>),
     Delete(String),
     Operate(Box<Operation>),
-    /// Writes the conditions to this version of the object, along with any fault that was found while Helm is waiting.
+    /// Writes the conditions to this version of the Chart object. The last field is a fault that was found while Helm is waiting.
     Tell(Box<Chart>, Vec<Condition>, Option<String>),
 }
 
@@ -194,7 +194,7 @@ impl Part for Charts {
             });
             let wait = blocker.map(|(_, blocker)| format!("waits for {blocker}, which has a lower order"));
             tell(chart, last, wait.as_deref(), &now, decision);
-            // A changed edition cancels the operation in flight, which may be waiting for something that the new settings fix.
+            // A change of the settings (a new edition) cancels the running operation, which may be waiting for something that they fix.
             let edition = attempts::edition(chart);
             if !chart.needs_work() {
                 continue;
@@ -206,9 +206,12 @@ impl Part for Charts {
                 }
             } else if last.is_some_and(Attempts::is_stalled) {
                 decision.postpone(Subject::error(&name)).edition(edition);
-                let remedy = format!("change the Chart, or give its annotation {} a new value", attempts::RETRY);
-                decision
-                    .problem(Subject::warning(name).remedy(remedy), "has failed too often, and is no longer retried");
+                let remedy =
+                    format!("change the Chart, or give its annotation {} a new value", attempts::RETRY);
+                decision.problem(
+                    Subject::warning(name).remedy(remedy),
+                    "has failed too often, and is no longer retried",
+                );
             } else {
                 let operation = Operation {
                     chart: chart.clone(),
@@ -274,7 +277,7 @@ fn tell(
     if let Some(fault) = &fault {
         decision.problem(subject.clone(), fault);
     }
-    // An operation begins with a conditional write, which a status update at the same time would make fail.
+    // Do not update the status while an operation begins, because its conditional write of the object would then fail.
     let is_beginning =
         conditions[0].reason == "Deploying" && !chart.annotations().contains_key(chart::DEPLOYED);
     if conditions != chart.status.conditions && !chart.is_deleted() && !is_beginning {

@@ -21,16 +21,16 @@ use crate::kubernetes::reconcile::{Memory, api};
 pub const LEADER: &str = "k0s-endpoint-reconciler";
 /// Name of the lease for backups. Only controllers whose `k0s.yaml` has `spec.backup` try to acquire it.
 pub const BACKUP: &str = "k0s-backup";
-/// Followed by the minor release, this is the name of the lease whose holder writes the configuration of workers.
+/// Prefix of the name of the lease whose holder writes the configuration of workers. The minor release follows the prefix.
 pub const WORKER_CONFIG: &str = "k0s-worker-config-1.";
 /// Annotation of a lease whose controller has seen another controller running.
 pub const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
 
-/// Annotation with the key of the controller that holds, or last held, the lease. The key is the result of [`lease`].
+/// Annotation with the key that identifies the controller which holds, or last held, the lease. [`lease`] computes the key.
 pub const KEY: &str = "k0s.k0sproject.io/controller";
 
-/// Returns a valid lease name for `identity`, which may contain characters that object names may not. For a controller's
-/// identity, the result is also that controller's key in stored records.
+/// Returns a valid lease name for `identity`, which may contain characters that are not allowed in object names. If `identity`
+/// is a controller's, the result is also the key that identifies that controller in stored records.
 pub fn lease(identity: &str) -> String {
     let name = format!("{PREFIX}{}", identity.trim_end_matches(':').replace(':', "-"));
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -92,7 +92,7 @@ impl Roster {
         &self.own
     }
 
-    /// Like `others`, with this controller's key appended. It skips the initial delay if no lease looks expired.
+    /// Like `others`, with this controller's key appended. If no lease looks expired, it does not wait for the first renewals.
     pub async fn running(&self, client: &Client) -> kube::Result<Option<Vec<String>>> {
         let others = self.others(client).await?.or_else(|| {
             let others = self.others.get();
@@ -134,7 +134,7 @@ pub async fn with_witnesses(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
     controller_list::leases(leases, WITH_WITNESSES).await
 }
 
-/// Returns the leases of upstream k0s controllers that have run in the last few minutes. These leases may have no labels.
+/// Returns the leases of the controllers that have run upstream k0s in the last few minutes. These leases may have no labels.
 pub async fn of_upstream(client: &Client) -> kube::Result<Vec<Lease>> {
     let mut all = controller_list::leases(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
     all.retain(|lease| !lease.annotations().contains_key(NODE) && was_renewed_lately(lease));
@@ -158,7 +158,7 @@ pub async fn too_old(client: &Client) -> kube::Result<Option<String>> {
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
         renewed.is_some_and(|renewed| Timestamp::now() < renewed.0 + LEASE)
     };
-    // A sole controller does not renew its lease, and runs the same release as the command that calls this.
+    // Ignore the lease of a sole controller. It is not renewed, and that controller runs the same release as the calling command.
     let old =
         all.iter().find(|lease| all.len() > 1 && runs(lease) && !lease.annotations().contains_key(ON_TRIAL));
     Ok(old.map(|lease| {
@@ -173,7 +173,8 @@ pub async fn too_old(client: &Client) -> kube::Result<Option<String>> {
 pub async fn all_running(client: &Client) -> anyhow::Result<Vec<String>> {
     let all = controller_list::leases(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
     let (running, stopped): (Vec<_>, Vec<_>) = all.iter().partition(|lease| is_in_use(lease));
-    // A machine whose address has changed has several leases, and a sole controller does not renew its own.
+    // Compare by node name, because a machine whose address has changed has several leases. A single lease is always accepted,
+    // because a sole controller does not renew its lease.
     let node = |lease: &Lease| lease.annotations().get(NODE).cloned().unwrap_or_else(|| lease.name_any());
     if let Some(lease) =
         stopped.iter().find(|lease| all.len() > 1 && running.iter().all(|other| node(other) != node(lease)))
@@ -187,7 +188,7 @@ pub async fn all_running(client: &Client) -> anyhow::Result<Vec<String>> {
     Ok(running.into_iter().map(node).collect())
 }
 
-/// Counts this controller and the controllers whose leases have not expired. `others` holds the earlier sightings of their
+/// Counts this controller and the controllers whose leases have not expired. `others` holds the earlier observations of their
 /// leases, and is updated.
 pub fn count(
     all: &[Lease],
@@ -216,7 +217,7 @@ pub fn count(
     }
 }
 
-/// Gives the lease up, so that the others notice at once that this controller has stopped.
+/// Releases this controller's lease, so that the other controllers notice at once that it has stopped.
 pub async fn release(client: &Client, own: &str) {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
     let patch = json!({"spec": {"holderIdentity": "", "renewTime": null}});

@@ -26,10 +26,10 @@ pub use changes::Changes;
 
 const DIRECTORY_MODE: u32 = 0o755;
 const FILE_MODE: u32 = 0o644;
-/// Stacks that upstream k0s applies from memory. It ignores directories of these names, which old releases have left.
+/// Stacks that upstream k0s applies from memory. Old releases have left directories of these names, which upstream k0s ignores.
 const NOT_FROM_FILES: [&str; 6] =
     ["api-config", "autopilot", "bootstraprbac", "etcd-member", "helm", "windows"];
-/// Limit of the ignored files that are logged, and of the paths below a stack that are searched for such files.
+/// At most this many ignored files are logged, and at most this many paths below a stack are searched for ignored files.
 const IGNORED_MAX: usize = 100;
 /// Limit of the total size of one stack's files.
 const STACK_BYTES_MAX: usize = 4 * MANIFESTS_BYTES_MAX;
@@ -159,7 +159,7 @@ impl Found {
             }
         }
         if files.is_empty() && directory.is_symlink() {
-            // A new checkout at the link's target begins as an empty directory, which must not delete the stack.
+            // The link may point to a new checkout, which begins as an empty directory. That must not delete the stack.
             return Err(
                 "links to a directory without manifests: to delete the stack, remove the link".to_owned()
             );

@@ -17,7 +17,7 @@ pub const STACK: &str = "k0s.k0sproject.io/stack";
 pub const CHECKSUM: &str = "k0s.k0sproject.io/stack-checksum";
 /// Annotation with the last applied manifest, which shows the fields that a patch must remove.
 pub const LAST_APPLIED: &str = "k0s.k0sproject.io/last-applied-configuration";
-/// A larger manifest is not stored: an object's annotations are limited to 256 KiB in total, and large CRDs exceed that.
+/// A larger manifest is not stored in [`LAST_APPLIED`]. An object's annotations are limited to 256 KiB, and large CRDs exceed that.
 const LAST_APPLIED_BYTES_MAX: usize = 128 * 1024;
 
 /// Metadata that the API server writes. Manifests have it when they were exported from a cluster.
@@ -96,7 +96,7 @@ pub fn keep_last_of_each(manifests: &mut Vec<Manifest>) {
     manifests.reverse();
 }
 
-/// Moves a Secret's `stringData` to `data`. The API server would do so too, but would then keep keys that are later removed
+/// Moves a Secret's `stringData` to `data`. The API server would move it too, but would then keep the keys that are later removed
 /// from the manifest.
 fn encode_string_data(secret: &mut Value) -> Option<()> {
     let secret = secret.as_object_mut()?;

@@ -67,7 +67,8 @@ impl Part for Stacks {
     fn decide(Facts { mut stacks, ledger_version }: Facts, decision: &mut Decision<(String, Stack)>) {
         stacks.sort_by_key(|((_, stack), _)| stack.number);
         for ((name, stack), has_leftovers) in stacks {
-            // Prune again after each change of the ledger: the inventory finds objects late, and a needed object may now be free.
+            // Prune again after each change of the ledger. The inventory may have found more objects, or an object that a stack
+            // needed may now be free to delete.
             if stack.content.is_some() || has_leftovers && stack.pruned != Some(ledger_version) {
                 let number = stack.number;
                 decision

@@ -36,7 +36,7 @@ impl Scheduled {
     }
 }
 
-/// The configuration as a backup has it. `None` for an external etcd, which k0s can't save.
+/// Returns the configuration as it is stored in a backup, or `None` for an external etcd, which k0s cannot back up.
 pub fn configuration(config: &ClusterConfig, host: &HostAddresses, data_dir: &Path) -> Option<String> {
     saved_configuration(&config.to_living(), host, data_dir)
 }

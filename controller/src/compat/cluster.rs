@@ -72,7 +72,7 @@ pub fn new(config: Arc<ClusterConfig>, settings: Settings) -> (Handle, impl Futu
 
 impl Settings {
     fn shared(&self, config: &K0sConfig) -> task::Shared {
-        // A stand-in is enough, because the task's parts check only whether the datastore is a raft group.
+        // An approximate `Datastore` is enough, because the task's parts check only whether the datastore is a raft group.
         let peer_address = config.spec.storage.etcd.peer_address.clone();
         let datastore = match self.members {
             Some(_) => Datastore::Raft { peer_address, force_new_cluster: false },
@@ -131,7 +131,7 @@ impl Handle {
         Desired::of(self.0.first().await)
     }
 
-    /// Waits until the components need another plan. Cancel safe.
+    /// Waits until the desired state changes, so that the components must be planned again. Cancel safe.
     pub async fn changed(&mut self) -> Desired {
         Desired::of(self.0.changed().await)
     }

@@ -143,15 +143,16 @@ impl ClusterConfig {
         self.to_living().to_shown_document()
     }
 
-    /// This controller's configuration with the cluster-wide part of a `ClusterConfig` object.
+    /// Returns this controller's configuration, combined with the cluster-wide part of a `ClusterConfig` object.
     ///
     /// # Errors
-    /// If the result breaks a rule, as a file could. Parts that belong to each controller are not read from the object.
+    /// If the result breaks one of the rules for a configuration file. Settings that belong to each controller are not read from
+    /// the object.
     pub fn with_cluster_wide(&self, object: &Value, data_dir: &Path) -> Result<Loaded, Problems> {
         self.to_living().with_cluster_wide(object, data_dir).map(Loaded::of)
     }
 
-    /// The object for the API: the cluster-wide part, as far as it differs from the defaults.
+    /// Returns the ClusterConfig object for the API. It has the cluster-wide settings that differ from the defaults.
     pub fn to_cluster_wide(&self) -> Value {
         self.to_living().to_cluster_wide()
     }
@@ -168,7 +169,7 @@ impl ClusterConfig {
 
     pub(super) fn of(living: &K0sConfig) -> Self {
         let spec = Spec::of(&living.spec);
-        // Computing a difference also covers any fields that later releases add.
+        // Find the missing fields by comparing the two forms, so that fields which later releases add are kept too.
         let rest = without_defaults(&living.spec.write(), &spec.to_living().write());
         let mut metadata = living.metadata.clone();
         metadata.annotations.remove(ANNOTATION);
@@ -218,7 +219,7 @@ impl Spec {
         self.to_living().primary_address_family()
     }
 
-    /// Every name that the user gave for the API, the virtual addresses among them.
+    /// Returns every name that the user gave for the API, including the virtual IP addresses.
     pub fn api_names(&self) -> Vec<String> {
         self.to_living().api_names()
     }

@@ -33,7 +33,7 @@ pub struct StartOptions<'a> {
     pub accounts: &'a Accounts,
     /// Set on a controller that has just joined, from the reply to its join request.
     pub place: Option<Place>,
-    /// Filled by a datastore in a PostgreSQL or MySQL database.
+    /// A datastore in a PostgreSQL or MySQL database reports its health here.
     pub health: SqlHealth,
     /// True if no other controller may share the datastore.
     pub is_single: bool,
@@ -76,7 +76,7 @@ impl Datastore {
     /// requests have to finish.
     pub async fn run(mut self, stop: oneshot::Receiver<Duration>) {
         tokio::select! {
-            // If the sender is gone, so is the node: the process is about to end.
+            // If the sender was dropped, the node has stopped too, and the process is about to end.
             Ok(grace) = stop => self.socket.drain(grace).await,
             () = self.store.ended() => return,
         }
@@ -84,7 +84,7 @@ impl Datastore {
     }
 }
 
-/// Makes the configured datastore find the data that this machine has. Blocks.
+/// Converts this machine's existing data, if necessary, so that the configured datastore finds it. This function blocks.
 pub fn settle(datastore: &config::Datastore, paths: &Paths) -> Result<(), ExistingError> {
     existing::settle_as(datastore, paths, &member_name())
 }

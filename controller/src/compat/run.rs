@@ -89,7 +89,7 @@ pub async fn until_signal(options: &Options) -> Result<(), RunError> {
     run::controller(&options.to_living()).await.map_err(released)
 }
 
-/// Converts an error to the variant that the released API has returned for it.
+/// Converts an error to the variant that earlier releases have returned for the same failure.
 fn released(error: NodeError) -> RunError {
     let takeover = match error {
         NodeError::Run(error) => return error,
@@ -124,7 +124,7 @@ pub mod check {
             check::machine::of_controller(&options.to_living(), token).await
         }
 
-        /// The addresses that the configuration makes k0s listen on, and that this machine does not have.
+        /// Returns the configured listen addresses that this machine does not have.
         pub fn addresses(options: &Options) -> Vec<String> {
             check::machine::missing_addresses(&options.to_living())
         }

@@ -30,7 +30,8 @@ impl Upgrade {
     }
 }
 
-/// Ends a trial, or else puts the previous k0s binary back. A running k0s must be restarted afterwards.
+/// Ends the trial of a new release if one is running, or else puts the previous k0s binary back. A running k0s must be restarted
+/// afterwards.
 pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeError> {
     refuse_own_rotation(paths)?;
     machine::roll_back(paths, installed, BY_HAND.to_owned())

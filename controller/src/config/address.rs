@@ -153,7 +153,7 @@ impl Field for Cidr {
 /// `host` or `host:port`. The host is an IP address or a DNS name, and never the unspecified address (`0.0.0.0` or `::`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostPort {
-    /// Without brackets. Empty only in the default, which is replaced when the field is read.
+    /// The host, without brackets. It is empty only in the default value, which is replaced when the field is read.
     host: String,
     port: Option<u16>,
 }

@@ -44,7 +44,7 @@ section! {
     }
 }
 
-/// Arguments of kube-apiserver that certificates, kubeconfigs and probes depend on, and the field to set instead.
+/// Arguments of kube-apiserver that certificates, kubeconfigs and probes depend on, each with the field to set instead.
 const RESERVED_ARGUMENTS: [(&str, &str); 3] = [
     ("secure-port", "spec.api.port"),
     ("etcd-servers", "spec.storage"),
@@ -93,7 +93,7 @@ impl Api {
         names
     }
 
-    /// Converts `extraArgs[bind-address]`, which older files use, to `onlyBindToAddress` if that field can express the same.
+    /// Converts `extraArgs[bind-address]`, which older files use, to `onlyBindToAddress` if that field can express the same setting.
     pub(super) fn settle(&mut self, report: &mut Report) {
         let meaning =
             match self.extra_args.get("bind-address").and_then(|address| address.parse::<IpAddr>().ok()) {
@@ -104,7 +104,8 @@ impl Api {
         self.only_bind_to_address = meaning == "true";
         self.extra_args.remove("bind-address");
         let path = FieldPath::from("spec.api.extraArgs").key("bind-address");
-        let message = format!("{path} was read as spec.api.onlyBindToAddress: {meaning}; set that field instead");
+        let message =
+            format!("{path} was read as spec.api.onlyBindToAddress: {meaning}; set that field instead");
         report.warn_of(&path, message);
     }
 
@@ -159,8 +160,9 @@ impl Api {
                 raw.starts_with('-') && flag.split('=').next() == Some(argument)
             };
             if let Some(n) = self.raw_args.iter().position(|raw| is_it(&raw)) {
-                let detail =
-                    format!("other parts of k0s depend on --{argument}: set it in its own field or in extraArgs");
+                let detail = format!(
+                    "other parts of k0s depend on --{argument}: set it in its own field or in extraArgs"
+                );
                 report.forbidden(&at.child("rawArgs").index(n), detail);
             }
         }

@@ -116,9 +116,9 @@ impl FromStr for Location {
         let Some(rest) = text.strip_prefix("s3://") else {
             let path = text.strip_prefix("file://").unwrap_or(text);
             return match path.contains("://") {
-                true => Err(
-                    "must be a directory or s3://bucket/prefix; the server's URL belongs in s3.endpoint",
-                ),
+                true => {
+                    Err("must be a directory or s3://bucket/prefix; the server's URL belongs in s3.endpoint")
+                }
                 false => Ok(Location::Directory(path.into())),
             };
         };

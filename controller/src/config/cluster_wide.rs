@@ -24,7 +24,7 @@ const NODE_OWN: [&str; 9] = [
 
 /// Returns true if a controller reads this field from its file even with dynamic configuration. `pointer` is relative to `spec`.
 pub(crate) fn is_always_read_from_file(pointer: &str) -> bool {
-    // kube-apiserver takes the ranges of services from the file's `dualStack`.
+    // `dualStack` is included because kube-apiserver takes the service ranges from the file's `dualStack`.
     let mut own = NODE_OWN.iter().chain(&["/hardening", "/network/dualStack"]);
     own.any(|own| pointer.strip_prefix(own).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
 }
@@ -35,7 +35,9 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
     for name in ["backup", "history"].into_iter().filter(|name| spec[name].is_object()) {
         report.warn_of(
             &FieldPath::from("spec").child(name),
-            format!("spec.{name} is read from the configuration file of each controller, not from this object"),
+            format!(
+                "spec.{name} is read from the configuration file of each controller, not from this object"
+            ),
         );
     }
     for path in NODE_OWN {

@@ -48,7 +48,7 @@ choice! {
         Enabled = "Enabled",
         Allowed = "Allowed",
         Disabled = "Disabled",
-        /// Wins over `hairpinMode`.
+        /// An empty `hairpin`. The deprecated `hairpinMode` then decides, and it has no effect with the other values.
         Legacy = "",
     }
 }
@@ -119,7 +119,10 @@ impl Calico {
             {
                 report.warn_of(
                     &at.child(name),
-                    format!("{at}.{name}: {} is not a detection method: write a method such as interface=eth0", quoted(method)),
+                    format!(
+                        "{at}.{name}: {} is not a detection method: write a method such as interface=eth0",
+                        quoted(method)
+                    ),
                 );
             }
         }

@@ -1,8 +1,8 @@
 //! The settings on which all controllers of a cluster must agree, and their comparison. Pure.
 //!
-//! A client can choose its API server, so a guard that one controller lacks is missing for the whole cluster. Each controller
-//! publishes these settings in its lease, and the join API sends them to a controller that joins. They contain no secret.
-//! `docs/operating/controllers.md` lists them.
+//! A client can choose its API server, so a security setting (*guard*) that one controller lacks is missing for the whole cluster.
+//! Each controller publishes these settings in its lease, and the join API sends them to a controller that joins. They contain no
+//! secret. `docs/operating/controllers.md` lists them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,7 +16,7 @@ use super::{Cidr, ClusterSpec, document, flags};
 const HARDENING: &str = "spec.hardening";
 const STRICT_NAMES: &str = "--strict-node-names";
 const DYNAMIC_CONFIG: &str = "--enable-dynamic-config";
-/// The value of a setting whose real value may differ between machines, or is not for others to see.
+/// Stands in for the value of a setting if the real value may differ between machines, or must not be published.
 const SET: &str = "set";
 
 /// The effect of a setting, which decides whether a difference is safe.
@@ -26,7 +26,7 @@ enum Effect {
     Fixed,
     /// It forbids or records something, so a controller without it is weaker.
     Guard,
-    /// It lets users log in, so they fail on a controller without it.
+    /// It lets users log in, so their logins fail on a controller without it.
     Login,
     /// It allows more, so a controller with it is weaker.
     Opening,
@@ -77,7 +77,7 @@ const ARGUMENTS: [(&str, Effect, Compared); 26] = {
     ]
 };
 
-/// Arguments with the values that k0s uses anyway, so that writing them out makes no difference.
+/// Arguments with the values that k0s uses by default. Setting an argument to this value does not count as a difference.
 const DEFAULTS: [(&str, &str); 4] = [
     ("anonymous-auth", "false"),
     ("authorization-mode", "Node,RBAC"),
@@ -85,7 +85,7 @@ const DEFAULTS: [(&str, &str); 4] = [
     ("tls-min-version", "VersionTLS12"),
 ];
 
-/// The flags of `k0s controller` that belong to these settings.
+/// The flags of `k0s controller` on which all controllers must agree.
 #[derive(Clone, Copy, Default)]
 pub struct Flags {
     pub has_strict_node_names: bool,
@@ -163,10 +163,10 @@ impl CommonSettings {
         self.0.contains_key(STRICT_NAMES)
     }
 
-    /// The differences between these settings, which are `here`, and those of another controller.
+    /// Returns the differences between these settings (the side `here`) and the settings of another controller.
     pub fn differences<'a>(&'a self, other: &'a CommonSettings) -> Vec<Difference<'a>> {
         let both = |name| [self, other].map(|settings| settings.0.contains_key(name));
-        // Hardening implies strict names. With dynamic configuration, the pod network is not in the file.
+        // Hardening implies `--strict-node-names`. With dynamic configuration, the pod network is not set in the file.
         let is_implied = |name: &str| match name {
             STRICT_NAMES => both(HARDENING) == both(STRICT_NAMES),
             "spec.network.podCIDR" | "spec.network.provider" => both(DYNAMIC_CONFIG).contains(&true),
@@ -189,7 +189,7 @@ fn digest(text: &[u8]) -> String {
 }
 
 impl Difference<'_> {
-    /// The controller that allows more, if that can be told.
+    /// Returns the controller that allows more, or `None` if that cannot be determined.
     pub fn weaker(&self) -> Option<Side> {
         match (self.effect, self.here, self.there) {
             (Effect::Guard, None, _) | (Effect::Opening, _, None) => Some(Side::Here),
@@ -198,8 +198,8 @@ impl Difference<'_> {
         }
     }
 
-    /// True if a controller with the value `here` must not join. It may add a guard or a login, or change one, because tools
-    /// such as Cluster API change a setting by replacing the controllers.
+    /// True if a controller with the value `here` must not join. A joining controller may add or change a security setting or a login
+    /// method, because tools such as Cluster API change a setting by replacing the controllers.
     pub fn prevents_join(&self) -> bool {
         self.effect == Effect::Fixed
             || self.weaker() == Some(Side::Here)
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
     use crate::config::{HostAddresses, LoadedConfig, Overrides, StorageType};
 
-    /// The name of a file is also its content.
+    /// In these tests, the content of each file is its own name.
     fn settings(spec: &str) -> CommonSettings {
         let address = "192.0.2.10".parse().unwrap();
         let host = HostAddresses { address, addresses: vec![address] };

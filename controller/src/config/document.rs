@@ -110,7 +110,7 @@ fn decode(bytes: &[u8], bytes_max: usize) -> Result<(Cow<'_, str>, Option<usize>
     })
 }
 
-/// Refuses a document that has a replaced byte outside of its comments.
+/// Refuses a document that has an invalid UTF-8 byte outside of its comments.
 fn undamaged(document: Result<Value, DocumentError>, damage: Option<usize>) -> Result<Value, DocumentError> {
     let is_whole = |value: &Value| !value.to_string().contains(char::REPLACEMENT_CHARACTER);
     match damage {
@@ -172,7 +172,7 @@ pub fn write(root: &Map<String, Value>) -> String {
 }
 
 fn write_mapping(map: &Map<String, Value>, indent: usize, text: &mut String) {
-    /// YAML looks no more than 1,024 characters ahead for the colon.
+    /// A YAML parser looks at most 1,024 characters ahead for the colon after a key.
     const IMPLICIT_KEY_BYTES_MAX: usize = 1000;
     let mut entries: Vec<_> = map.iter().collect();
     entries.sort_by_key(|(key, _)| *key);
@@ -247,7 +247,7 @@ fn scalar(value: &Value) -> String {
     let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && !text.ends_with(':')
         && text.chars().all(word)
-        // YAML 1.1 takes 1:30 for a number in base 60.
+        // YAML 1.1 reads 1:30 as a number in base 60.
         && !(text.contains(':') && text.chars().all(|c| c.is_ascii_digit() || c == ':'))
         && parse(text.as_bytes()).is_ok_and(|document| document.root == *value);
     if is_plain { text.clone() } else { double_quoted(text) }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::field::{Field, read_string};
 use super::problem::{FieldPath, Report, quoted, rendered};
 
-/// Days as in `30d`, or a duration as Go writes it.
+/// Parses a number of days, such as `30d`, or a duration as Go writes it.
 pub fn age(text: &str) -> Option<std::time::Duration> {
     match text.strip_suffix('d') {
         Some(days) => {

@@ -37,7 +37,7 @@ pub trait Field {
         false
     }
 
-    /// Reports broken rules that reading could not see.
+    /// Checks the rules that `read` cannot check, and reports the violations.
     fn check(&self, _at: &FieldPath, _report: &mut Report) {}
 
     /// Appends a description of each field inside this value to the list. The value itself is at `path`.
@@ -212,7 +212,7 @@ pub enum Mode {
 pub struct Entries(Map<String, Value>);
 
 impl Entries {
-    /// Reports a node that is not a mapping, unknown keys, and keys given twice in different spellings.
+    /// Reports three errors: `node` is not a mapping, a key is unknown, or a key is given twice in different spellings.
     pub fn of(node: Value, known: &[&str], at: &FieldPath, report: &mut Report) -> Self {
         let map = match node {
             Value::Object(map) => map,
@@ -265,7 +265,7 @@ fn unknown_field(at: &FieldPath, key: &str, known: &[&str], report: &mut Report)
 
 /// Returns the known name that `key` is probably a misspelling of.
 fn nearest<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
-    /// Longer keys cannot be misspelt field names.
+    /// A key that is longer than this cannot be a misspelt field name.
     const KEY_CHARS_MAX: usize = 64;
     if key.chars().count() > KEY_CHARS_MAX {
         return None;

@@ -78,12 +78,12 @@ section! {
 }
 
 impl Images {
-    /// Name of one of k0s' images without its tag, with `repository` in place of its host.
+    /// Returns the name of one of k0s' images without its tag. If `repository` is set, it replaces the image's host.
     pub fn name(&self, image: &Image) -> String {
         if self.repository.is_empty() {
             return image.image.clone();
         }
-        // The same rule by which containerd distinguishes a host from the first part of a path.
+        // containerd uses the same rule to decide whether the first part of an image's name is a host.
         let is_host = |part: &str| part.contains(['.', ':']) || part == "localhost";
         let path = match image.image.split_once('/') {
             Some((host, path)) if is_host(host) => path,

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::duration::GoDuration;
 use super::problem::{FieldPath, Report, rendered};
 
-/// A kind of values, the function that recognises it, and the fields that have it (k8s.io/kubelet/config/v1beta1/types.go).
+/// A type of value, the function that recognises it, and the fields of that type (k8s.io/kubelet/config/v1beta1/types.go).
 type Kind = (&'static str, fn(&Value) -> bool, &'static str);
 
 const KINDS: [Kind; 11] = [

@@ -1,7 +1,7 @@
-//! `spec.network`: address ranges, cluster domain, and the settings of everything that moves packets.
+//! `spec.network`: address ranges, the cluster domain, and the settings of the pod network, kube-proxy and the load balancers.
 //!
-//! The plan reads this section. The service and pod ranges become arguments of kube-apiserver and kube-controller-manager, and
-//! the first service address becomes a name in the server certificate.
+//! The module `plan` reads this section. The service and pod ranges become arguments of kube-apiserver and
+//! kube-controller-manager, and the first service address becomes a name in the server certificate.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -95,7 +95,8 @@ impl Network {
         cidrs
     }
 
-    /// The addresses of the Service `kubernetes`: the first address of each service range. Validation refuses a smaller range.
+    /// The addresses of the Service `kubernetes`: the first address of each service range. Validation refuses a range that is too
+    /// small to have that address.
     pub fn api_service_addresses(&self, primary: AddressFamily) -> Vec<IpAddr> {
         self.service_cidrs(primary).into_iter().filter_map(|cidr| cidr.nth(1)).collect()
     }

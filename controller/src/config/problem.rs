@@ -9,9 +9,10 @@ use std::fmt;
 
 use serde_json::Value;
 
-/// The most problems that are printed. The rest are only counted, or a hostile file of 1 MiB could fill a terminal for hours.
+/// At most this many problems are printed. The rest are only counted, because a hostile file of 1 MiB could otherwise fill a
+/// terminal for hours.
 const PROBLEMS_MAX: usize = 100;
-/// The most characters of an offending value that its message quotes.
+/// A message quotes at most this many characters of an invalid value.
 const VALUE_CHARS_MAX: usize = 80;
 
 /// Place in the document: `spec.api.sans[0]`, `spec.api.extraArgs[v]`.
@@ -118,8 +119,8 @@ impl FieldError {
 }
 
 impl Report {
-    /// Adds an error, unless its field already has one. A field that could not be read keeps its default, which
-    /// later rules may refuse.
+    /// Adds an error, unless its field already has one. A field that could not be read keeps its default, and a later rule could
+    /// report a second, misleading error about that default.
     pub fn add(&mut self, error: FieldError) {
         if self.errors.iter().any(|earlier| earlier.path() == error.path()) {
             return;

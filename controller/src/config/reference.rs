@@ -33,7 +33,7 @@ const OF_THE_HOST: [&str; 2] = ["spec.api.address", "spec.storage.etcd.peerAddre
 /// A section with the same fields as the one before it.
 const TRAEFIK: &str = "spec.network.nodeLocalLoadBalancing.traefik";
 
-/// Fields that the last table of the page lists, with the fields below them.
+/// Fields that are listed in the last table of the page, together with their subfields.
 const FURTHER: [&str; 9] = [
     "spec.hardening",
     "spec.registries",

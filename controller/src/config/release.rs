@@ -67,7 +67,8 @@ impl Release {
         self.number >= Some(101)
     }
 
-    /// `+k0s.102` is the first release that takes a Plan's URL from the Plan, and not from the signal.
+    /// `+k0s.102` is the first release that takes the download URL from the Plan, and not from the upgrade request (signal) in
+    /// the machine's annotation.
     pub(crate) fn reads_url_from_plan(self) -> bool {
         self.number >= Some(102)
     }
@@ -94,8 +95,8 @@ pub fn architecture() -> &'static str {
 /// The datastore is part of this program and has its version.
 pub const KINE: &str = env!("CARGO_PKG_VERSION");
 
-/// A moment before this release was made. A clock that shows an earlier time is wrong. It is not the time of the build, so that
-/// builds are reproducible.
+/// A time shortly before this release was made. A clock that shows an earlier time is wrong. The time of the build is not used,
+/// so that builds are reproducible.
 pub const MADE_AFTER: OffsetDateTime = datetime!(2026-12-01 00:00 UTC);
 
 /// Output of `version --json`. Keys and their order are upstream's; parts that this release does not have are

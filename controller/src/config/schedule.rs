@@ -20,9 +20,9 @@ const NAMED: [(&str, &str); 7] = [
 
 #[derive(Debug, Clone)]
 pub enum Schedule {
-    /// Five fields, in this machine's time zone unless a sixth names another.
+    /// The five fields of cron. They are in this machine's time zone, unless a sixth field names another zone.
     Cron(Box<Crontab>),
-    /// `@every 10m`: at the multiples of this time since 1970.
+    /// `@every 10m`: at every multiple of this interval, counted from 1970.
     Every(Duration),
 }
 

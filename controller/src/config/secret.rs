@@ -19,7 +19,7 @@ use super::problem::{FieldPath, Report};
 /// Replaces a secret in a message.
 pub const HIDDEN: &str = "<hidden>";
 const FORMAT: &str = "password";
-/// The endings of the names of flags, variables and URL parameters whose values are secret.
+/// A flag, a variable or a URL parameter has a secret value if its name ends with one of these strings.
 const SECRET_NAMES: [&str; 8] =
     ["authorization", "password", "passwords", "secret", "secret-key", "secret_key", "secretkey", "token"];
 /// The endings of the parameters that authorize a signed URL.
@@ -67,7 +67,7 @@ fn hidden_in_urls(text: &str) -> String {
     shown
 }
 
-/// The position of each URL's scheme. Only a separator comes before a second URL, because a password may contain `://` too.
+/// Returns the position of each URL's scheme. A further URL counts only after a separator, because a password may contain `://` too.
 fn url_starts(text: &str) -> Vec<usize> {
     let is_separator = |c: char| c.is_whitespace() || ",;=\"'([<".contains(c);
     let before_schemes = text
@@ -144,7 +144,7 @@ pub fn hide(document: &mut Value, schema: &Value) {
     }
 }
 
-/// Hides the secrets in a named value. It hides all of a chart's `values`, and of an argument whose name suggests a secret.
+/// Hides the secrets in a named value. A chart's `values` are hidden entirely, and so is an argument whose name suggests a secret.
 fn hide_named(name: &str, value: &mut Value, schema: &Value) {
     match value {
         Value::String(text) if !text.is_empty() && (name == "values" || is_secret_name(name)) => {
@@ -168,7 +168,7 @@ impl Secret {
     }
 }
 
-/// For `#[serde(with)]`, in the records that are as private as the configuration. `Secret` itself cannot be serialized.
+/// For `#[serde(with)]` in stored records that are as well protected as the configuration. `Secret` itself cannot be serialized.
 pub mod stored {
     use serde::{Deserialize, Deserializer, Serializer};
 

@@ -29,7 +29,7 @@ impl Source {
         }
     }
 
-    /// The source of a k0s that was started with the configuration at this path, as [`Source::path`] has returned it.
+    /// Returns the source of a k0s that was started with the configuration at `path`, which is a result of [`Source::path`].
     pub(crate) fn of_started(path: &Path) -> Self {
         Self::from_flag(Some(path).filter(|path| *path != Path::new(DEFAULT_FILE)))
     }
@@ -43,7 +43,7 @@ impl Source {
         }
     }
 
-    /// Reads the source, up to one byte more than a document may have. Returns `None` if the default file does not exist.
+    /// Reads the source, but at most one byte more than the size limit of a document. Returns `None` if the default file does not exist.
     ///
     /// # Errors
     /// If a file that was asked for cannot be read.

@@ -11,7 +11,7 @@ use super::field::Field;
 use super::problem::{FieldError, FieldPath, Report};
 use super::{Datastore, K0sConfig};
 
-/// Fields that must be empty while control plane load balancing is enabled, each with the remedy for the error message.
+/// Fields that must be empty while control plane load balancing is enabled, each with the remedy that its error message gives.
 pub(super) const NEED_KEEPALIVED: &[(&str, &str)] = &[
     (
         "spec.network.controlPlaneLoadBalancing.keepalived.virtualServers",
@@ -27,7 +27,7 @@ pub(super) const NEED_KEEPALIVED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Fields that are accepted only because existing files have them, each with the reason for the warning if it is set.
+/// Fields that are accepted only because existing files have them. Setting one causes a warning with the reason that is listed here.
 pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("spec.telemetry.enabled", "k0s never sends telemetry"),
     ("spec.installConfig.users.etcdUser", "the datastore is in the k0s process"),

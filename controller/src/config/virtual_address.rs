@@ -95,7 +95,7 @@ choice! {
     }
 }
 
-/// An address label of the kernel: any 32 bits but all ones.
+/// An address label of the kernel: any 32-bit value except `u32::MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressLabel(pub u32);
 
@@ -119,7 +119,7 @@ impl Field for AddressLabel {
 const FIRST_ROUTER_ID: usize = 51;
 const ROUTER_ID_MAX: usize = 255;
 
-/// The addresses of one family of a VRRP instance, with its defaults filled in.
+/// The addresses of a VRRP instance that belong to one address family, with the instance's defaults filled in.
 #[derive(Debug, Clone)]
 pub struct VirtualRouter {
     /// The path of this VRRP instance in the configuration.

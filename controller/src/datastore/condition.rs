@@ -32,7 +32,7 @@ pub struct Condition {
     members: Members,
     /// False until this member first has a leader. The wait for that first leader is reported separately.
     has_started: AtomicBool,
-    /// Replaced at each answer of the datastore.
+    /// The deadline for the datastore's next answer. It is replaced at each answer.
     next_answer: Mutex<Option<Deadline>>,
     own: Reporter,
     others: Reporter,
@@ -79,7 +79,8 @@ impl Condition {
         self.repair.show(
             Severity::Warning,
             self.evidence.exists().then(|| {
-                "this controller's data differed from that of the other controllers, and was replaced".to_owned()
+                "this controller's data differed from that of the other controllers, and was replaced"
+                    .to_owned()
             }),
             &format!("check this machine's memory and disk, then remove {}", self.evidence.display()),
         );
@@ -176,8 +177,7 @@ _ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because i
             if found.alarms.iter().any(|alarm| alarm == "NOSPACE") {
                 self.full_disks.resolve();
             } else if let Ok(alarms) = self.members.alarms().await {
-                let remedy =
-                    "free disk space on that member. Until then, the loss of another member can stop all writes";
+                let remedy = "free disk space on that member. Until then, the loss of another member can stop all writes";
                 let message = full_disks(&alarms, &group);
                 found.alarms.extend(message.as_ref().map(|_| "NOSPACE".to_owned()));
                 self.full_disks.show(Severity::Warning, message, remedy);

@@ -55,7 +55,7 @@ enum Conversion<'a> {
     None,
     FromEtcd,
     FromRaft,
-    /// From SQLite to this database, unless the database already contains a store.
+    /// Copy the data from SQLite to this database, unless the database already contains a store.
     ToServer(&'a SqlAddress),
 }
 
@@ -133,7 +133,7 @@ impl Held {
             (Held::Sqlite, Datastore::Postgres(address) | Datastore::Mysql(address)) => {
                 return Ok(Conversion::ToServer(address));
             }
-            // The data on this machine may belong to the very etcd that is configured as external.
+            // The data on this machine may belong to the same etcd that is configured as the external etcd.
             (Held::Etcd, Datastore::ExternalEtcd(_)) => {}
             (Held::Etcd, _) => {
                 return Err(ExistingError::Beside { held: paths.etcd_dir(), configured: configured() });
@@ -179,7 +179,7 @@ pub(crate) fn moved_from(storage: &Storage, paths: &Paths) -> Option<Target> {
 
 /// Returns the errors of [`settle`] that can be detected from the data directory alone. Changes nothing.
 pub fn check(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
-    // During a switch, the start must first find out which of the two stores the cluster uses.
+    // While a move switches stores, the start must first find out which of the two stores the cluster uses.
     if Moves::read(paths)?.switch.is_some() {
         return Ok(());
     }

@@ -26,7 +26,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Time for another member to take over the leadership.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(5);
-/// Time without a leader after which waiting is logged.
+/// After this time without a leader, the wait is logged.
 const LOGGED_AFTER: Duration = Duration::from_secs(5);
 /// How long to wait for another member to give up the address that now belongs to this member.
 const ADDRESS_FREED_WITHIN: Duration = Duration::from_secs(20);
@@ -117,7 +117,7 @@ pub struct MemberProgress {
 pub struct Alarm {
     #[serde(default, rename = "memberID", deserialize_with = "number")]
     pub member_id: u64,
-    /// `NOSPACE`, `CORRUPT` or `LOSTCOMMITS`. The last of these does not make the datastore refuse writes.
+    /// `NOSPACE`, `CORRUPT` or `LOSTCOMMITS`. `LOSTCOMMITS` does not make the datastore refuse writes.
     #[serde(rename = "alarm")]
     pub kind: String,
 }
@@ -161,7 +161,7 @@ impl From<CallError> for MembersError {
 impl MembersError {
     /// Returns true if nothing was changed and nothing will be. If it returns false, the reply may merely have been lost.
     ///
-    /// This method can judge only by the error's text. k0s itself uses the gRPC status, before that is converted to this error.
+    /// This method can judge only by the error's text. k0s itself checks the gRPC status before converting it to this error.
     pub fn is_refusal(&self) -> bool {
         matches!(self, MembersError::Refused(text) if !text.starts_with("request timed out") && text != "leader changed")
     }
@@ -275,7 +275,7 @@ impl Members {
         Ok(members.iter().map(|member| member.id).collect())
     }
 
-    /// The names of the voters that this member knows: those of the controllers, and those of the witnesses.
+    /// Returns the names of the voters that this member knows, separated into controllers and witnesses.
     pub(crate) async fn voter_names(&self) -> Result<Voters, MembersError> {
         let witnesses = self.witnesses().await?;
         let mut voters = Voters::default();
@@ -361,7 +361,8 @@ impl Members {
             |id: u64| group.member(id).is_some_and(|member| !member.is_learner) && !witnesses.contains(&id);
         let others =
             progress.members.iter().filter(|other| other.id != own && other.active && may_lead(other.id));
-        let none = "no other controller is healthy, so the cluster would stop: repair another controller first";
+        let none =
+            "no other controller is healthy, so the cluster would stop: repair another controller first";
         let successor =
             others.max_by_key(|other| other.matched).ok_or(MembersError::Refused(none.to_owned()))?;
         self.move_leader(successor.id).await?;
@@ -422,8 +423,8 @@ impl Members {
             tracing::info!("the other controllers reach this controller at {peer_url} from now on");
             return self.readdress(id, peer_url).await;
         };
-        // Two controllers may have swapped addresses, so free this member's old address. The others still learn its new
-        // address from its connections.
+        // Two controllers may have swapped addresses, so free this member's old address. The other members still learn this
+        // member's new address from its connections.
         let unlisted = format!("https://member-{id:x}.invalid:2380");
         if own.peer_urls != [unlisted.as_str()] {
             self.readdress(id, &unlisted).await?;

@@ -1,7 +1,7 @@
 //! `<data>/datastore.moves`: a JSON file with the state of this controller's datastore moves.
 //!
-//! Invariant: once a controller has paused its clients for a move's switch, it serves neither store until it knows the outcome.
-//! This holds even after a crash.
+//! Invariant: once a controller has paused its clients for the switch to the new store, it serves neither store until it knows
+//! whether the switch has happened. This holds even after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::OpenOptionsExt;
@@ -73,7 +73,7 @@ pub struct Moves {
     pub left: BTreeSet<String>,
     /// A second peer port, on which the member listens until the group lists the member at the usual port.
     pub interim_port: Option<u16>,
-    /// Databases with data that no controller uses, by the id of the move that has left the data there.
+    /// Databases with data that no controller uses. The key is the id of the move that has left the data there.
     pub unused: BTreeMap<u64, Target>,
     /// SQLite files whose names now end in `.moved`.
     pub unused_files: BTreeSet<PathBuf>,
@@ -99,7 +99,8 @@ pub struct Rollback {
     pub storage: Target,
     /// The last revision of the old data. The writes after it are lost.
     pub last_revision: i64,
-    /// The time of that revision, in seconds since 1970. It is `None` if `+k0s.101` made the move, which did not record it.
+    /// The time of `last_revision`, in seconds since 1970. It is `None` if the move was made by `+k0s.101`, which did not record
+    /// that time.
     pub last_second: Option<i64>,
     /// The revision at which the cluster continues.
     pub first_revision: i64,
@@ -118,7 +119,7 @@ pub struct Switch {
     pub old_file: Option<PathBuf>,
     /// True if the cluster is known to use the new store, so that only this machine's files remain to be updated.
     pub is_decided: bool,
-    /// `None` in files written by `+k0s.101`, which also lack the following fields.
+    /// The storage that the move has left. `None` in files written by `+k0s.101`, which also lack the following fields.
     pub source: Option<Source>,
     /// The name of this controller in the move.
     #[serde(default)]

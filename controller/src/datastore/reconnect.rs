@@ -42,8 +42,8 @@ pub async fn pass_on(paths: &Paths, suggestions: &Suggestions) -> Infallible {
     }
 }
 
-/// Runs [`pass_on`] for as long as the datastore runs. Also lists this member at its address once the member that had that
-/// address before has given it up.
+/// Runs [`pass_on`] for as long as the datastore runs. If another member was listed at this member's address, it also lists this
+/// member there once the other member has given up the address.
 pub(crate) async fn follow(datastore: &Datastore, paths: &Paths, suggestions: &Suggestions) -> Infallible {
     let Datastore::Raft { peer_address, .. } = datastore else { return std::future::pending().await };
     let members = Members::of(&paths.datastore_socket());

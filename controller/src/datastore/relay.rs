@@ -183,7 +183,8 @@ impl Relay {
         match request.uri().path() {
             "/etcdserverpb.Watch/Watch" => WatchServer::new(self).oneshot(request).await,
             "/members/progress" => Ok(plain(
-                "etcd does not report this: first finish the move with `k0s datastore move --to raft`".to_owned(),
+                "etcd does not report this: first finish the move with `k0s datastore move --to raft`"
+                    .to_owned(),
             )),
             _ => Ok(self.etcd.oneshot(request.map(Body::new)).await.unwrap_or_else(|error| match is_grpc {
                 true => unreachable_etcd(&error).into_http(),

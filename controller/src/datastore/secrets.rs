@@ -57,13 +57,15 @@ impl KeyringStore {
         self.datastore.replace(KEYRING, revision, sealed).await
     }
 
-    /// Saves the seal in use to a file, so that this controller can open the keyring even after `sa.key` is replaced.
+    /// Saves the seal (the key that encrypts the keyring) to a file, so that this controller can decrypt the keyring even after
+    /// `sa.key` is replaced.
     pub async fn keep_seal(&self) -> io::Result<()> {
         let seals = self.seals()?;
         seals.keep(self.seal_in_use(&seals).await?)
     }
 
-    /// Re-encrypts the keyring with the seal derived from the current `sa.key`, which every running controller must have.
+    /// Re-encrypts the keyring with a key (seal) that is derived from the current `sa.key`. Every running controller must have
+    /// that `sa.key`.
     pub async fn seal_anew(&self) -> io::Result<()> {
         let Some((keyring, revision)) = self.read().await? else { return Ok(()) };
         let is_written =

@@ -4,9 +4,9 @@
 //! trust such a store and remove their pods.
 //!
 //! The store is recognized by its id, which the data directory records. Until an id is recorded, as after a join or under an
-//! earlier release, the store is recognized by the cluster's CA, which kube-apiserver publishes in it. The copy that a move makes
-//! has that CA too, so `unfinished_copy` is consulted first. If the cluster has moved without this controller, the new store is
-//! recognized because its record of that move names the recorded id as the source.
+//! earlier release, the store is recognized by the cluster's CA, which kube-apiserver publishes in the store. The copy that a move
+//! makes has that CA too, so `unfinished_copy` is consulted first. If the cluster has moved without this controller, the new store
+//! has a record of that move. It is recognized because that record names the recorded id as the source.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,11 +26,11 @@ use crate::config::Datastore;
 use crate::os::blocking::blocking;
 use crate::pki::authorities;
 
-/// The object in which kube-apiserver publishes every CA that it has had for its clients.
+/// The object in which kube-apiserver publishes every CA that it has ever trusted for client certificates.
 const AUTHORITIES_KEY: &str = "/registry/configmaps/kube-system/extension-apiserver-authentication";
 /// Beginning of a value that kube-apiserver has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// Time for the datastore, which has just read the database, to read one key.
+/// Time limit for reading one key from a datastore that has just read the database.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -41,8 +41,8 @@ pub enum SharedDatabaseError {
     )]
     Empty { configured: String, place: String, mark: PathBuf },
     #[error(
-        "{configured} contains another store than the one that this controller's cluster had in {place}: correct \
-         spec.storage.kine.dataSource. To continue with this store, for example after you have restored a snapshot, remove {mark}"
+        "{configured} contains another store, not the store that this controller's cluster used in {place}: correct \
+         spec.storage.kine.dataSource. To continue with the store that it contains now, for example after you have restored a snapshot, remove {mark}"
     )]
     Foreign { configured: String, place: String, mark: PathBuf },
     #[error(
@@ -60,7 +60,7 @@ pub enum SharedDatabaseError {
     File(#[from] FileError),
 }
 
-/// The data directory's knowledge about its cluster's store.
+/// What the data directory records about its cluster's store.
 pub struct Expected {
     address: SqlAddress,
     configured: String,
@@ -82,8 +82,8 @@ impl Expected {
         }))
     }
 
-    /// Runs the checks that are possible before the datastore opens the database. Opening would create a store in an empty
-    /// database, which would then block a restore, and it would take over the table of another cluster's Go kine.
+    /// Runs the checks that are possible before the datastore opens the database. Opening an empty database would create a store
+    /// in it, which would then block a restore. Opening the database of another cluster's Go kine would take over its table.
     pub async fn check(&self, health: &SqlHealth) -> Result<(), SharedDatabaseError> {
         if self.is_new() {
             return Ok(());
@@ -126,7 +126,7 @@ impl Expected {
             None if self.is_new() => true,
             None => match reply.kvs.first().map(|found| &found.value).filter(|value| !value.is_empty()) {
                 Some(published) => published.starts_with(ENCRYPTED) || self.has_own_ca(published)?,
-                // kube-apiserver may have been given another prefix for its keys.
+                // The CAs are not in the store, but kube-apiserver may have been given another prefix for its keys.
                 None => self.is_same_place() && header.revision > 1,
             },
         };
@@ -198,8 +198,8 @@ impl Expected {
     }
 }
 
-/// If the configured database holds the copy from an unfinished move, replaces an error whose remedy would lead the user to that
-/// database with an error about the copy.
+/// The remedy in `refusal` may lead the user to the configured database. If that database holds the copy from an unfinished
+/// move, this returns an error about the copy instead of `refusal`.
 pub async fn name_copy(refusal: DatastoreError, datastore: &Datastore, paths: &Paths) -> DatastoreError {
     let (Datastore::Postgres(address) | Datastore::Mysql(address)) = datastore else { return refusal };
     let (DatastoreError::Existing(ExistingError::Beside { .. } | ExistingError::Both { .. })
@@ -215,7 +215,7 @@ pub async fn name_copy(refusal: DatastoreError, datastore: &Datastore, paths: &P
     .await
     {
         Ok(Some(copy)) => SharedDatabaseError::from(copy).into(),
-        // If the database cannot be read now, the start that opens it refuses a copy.
+        // If the database cannot be read now, a copy in it is still refused by the later start that opens the database.
         Ok(None) | Err(_) => refusal,
     }
 }

@@ -23,15 +23,15 @@ use crate::plan::programs::Program;
 
 /// Name prefix of the ConfigMap in `kube-system` that records the cluster's minor release.
 pub const RECORD: &str = "k0s-kubernetes-1.";
-/// Environment variable that skips the check when the evidence is wrong, for example because the record was copied from another
-/// cluster, or because a value in a searched file quotes such a key.
+/// Environment variable that skips the check if the keys show the wrong release. For example, the ConfigMap may have been copied
+/// from another cluster, or a value in a searched file may quote such a key.
 const IGNORE: &str = "K0S_IGNORE_VERSION_SKEW";
 const CONFIG_MAPS: &str = "/registry/configmaps/kube-system/";
 const PROFILE: &str = "worker-config-default-1.";
 const ROLES: &str = "/registry/clusterroles/system:controller:";
 /// ClusterRoles, each with the first minor release in which the API server creates it by default. They reveal the release of a
-/// cluster from `+k0s.100` or earlier, which named its worker profiles 1.37 whatever it ran. A feature gate can add or remove
-/// each role, so no single role decides.
+/// cluster from `+k0s.100` or earlier, whose worker profiles have 1.37 in their names whatever release it ran. A feature gate can
+/// add or remove each role, so no single role decides.
 const ROLE_SINCE: [(&str, u32); 5] = [
     ("deployment-controller", 0),
     ("device-taint-eviction-controller", 36),
@@ -61,8 +61,8 @@ impl Evidence {
         Ok(evidence)
     }
 
-    /// Collects evidence from the data directory alone: from the files of upstream's etcd or kine that a start would convert,
-    /// or for an external etcd from the file that `note` names.
+    /// Collects evidence from the data directory alone. It searches the files of upstream's etcd or kine that a start would
+    /// convert. For an external etcd, it searches the file that `note` names.
     pub fn before_start(datastore: &Datastore, paths: &Paths) -> Result<Evidence, FileError> {
         let sqlite = match datastore {
             Datastore::ExternalEtcd(_) => return Evidence::in_files(&[note(paths)]),
@@ -75,8 +75,8 @@ impl Evidence {
         Evidence::in_files(&[paths.etcd_dir().join("member/snap/db"), sqlite, log.into()])
     }
 
-    /// Searches the raw bytes of those `files` that exist. This works because all formats store keys as plain text, and it works
-    /// while their owner is running. Deleted keys are found too, which is harmless because the highest release counts.
+    /// Searches the raw bytes of those `files` that exist. This works because all formats store keys as plain text, even while
+    /// etcd or kine is running. Deleted keys are found too, which is harmless because the highest release counts.
     pub fn in_files(files: &[PathBuf]) -> Result<Evidence, FileError> {
         let roles = ROLE_SINCE.map(|(role, _)| role).join("|");
         let keys = format!("{CONFIG_MAPS}({RECORD}|{PROFILE})[0-9][0-9]|{ROLES}({roles})");
@@ -172,8 +172,8 @@ pub fn emulated_minor(api: &Api) -> Option<u32> {
         .find_map(|part| part.trim_start_matches("kube=").strip_prefix("1.")?.split('.').next()?.parse().ok())
 }
 
-/// Returns the path of a file that holds the record's key. k0s has no client for an external etcd, so each controller of such a
-/// cluster keeps this file.
+/// Returns the path of a file that holds the key of the ConfigMap [`RECORD`]. k0s has no client for an external etcd, so each
+/// controller of a cluster with an external etcd keeps this file.
 pub fn note(paths: &Paths) -> PathBuf {
     paths.pki("kubernetes-release")
 }

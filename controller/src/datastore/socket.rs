@@ -18,7 +18,7 @@ use crate::os::accounts::{Account, Accounts};
 pub struct Socket {
     listener: UnixListener,
     path: PathBuf,
-    /// The task that serves, and the flag that ends it.
+    /// The task that serves the socket, and the flag that ends the task.
     server: Option<(JoinHandle<()>, watch::Sender<bool>)>,
 }
 
@@ -27,7 +27,7 @@ impl Socket {
         let directory = paths.datastore_socket_dir();
         let path = paths.datastore_socket();
         // Root owns the directory until the socket's owner and mode are set. Otherwise kube-apiserver's user could replace
-        // the socket with a symlink in between.
+        // the socket with a symlink before they are set.
         files::ensure_directory(&directory, Access::owned_by(DIRECTORY_MODE, accounts.owner(Account::Root)))?;
         let listener = kine_rs::embed::bind_socket(&path).map_err(FileError::on("listen on", &path))?;
         listener.set_nonblocking(true).map_err(FileError::on("listen on", &path))?;

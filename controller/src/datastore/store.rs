@@ -1,4 +1,5 @@
-//! One open store: our own, on a socket that only k0s uses, or a real etcd. Clients reach it once it serves the [`Socket`].
+//! One open store: either our own store, on a socket that only k0s uses, or a real etcd. Clients reach the store once it serves
+//! the [`Socket`].
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,9 +30,10 @@ use crate::os::blocking::blocking;
 const POLL: Duration = Duration::from_secs(1);
 /// Grace period for k0s's own connections when the store stops. The clients' connections are already closed by then.
 const STOP_WITHIN: Duration = Duration::from_millis(200);
-/// File with the last batch that this controller has seen in a database.
+/// File that identifies the last batch of writes that this controller has seen in a database server.
 const LAST_BATCH: &str = "datastore.batch";
-/// Marker file that exists while `force-new-cluster` is set and has been carried out, or was ignored by a joining controller.
+/// Marker file that exists while `force-new-cluster` is still set, after a start has carried it out or a joining controller has
+/// ignored it.
 pub const FORCED: &str = "forced";
 
 pub struct Store {
@@ -64,7 +66,7 @@ impl Store {
                 check_files(external, &paths.data_dir)?;
                 return Ok(Store::of_etcd(in_use, Etcd::external(external, &paths.data_dir)));
             }
-            // A directory elsewhere was chosen by the user, and keeps its owner and permissions.
+            // A SQLite file outside the database directory is in a directory that the user chose, which keeps its owner and permissions.
             config::Datastore::Sqlite { file } if file.parent() != Some(&paths.database_dir()) => {}
             // Reset the owner: upstream's kine runs as kube-apiserver's user, and leaves a directory owned by that user.
             _ => files::ensure_directory(
@@ -246,8 +248,8 @@ fn member(options: &StoreOptions<'_>, data: &Paths, peer_url: String) -> Result<
 }
 
 /// Returns true if this start must make this member the only member. `force-new-cluster` works only once, because later starts
-/// would remove controllers that have joined since. It never works on a joining controller (one with a `place`), which would then
-/// serve an empty store.
+/// would remove controllers that have joined since. It never works on a joining controller (one with a `place`), because that
+/// controller would then serve an empty store.
 pub(super) fn must_force(
     datastore: &config::Datastore,
     paths: &Paths,
@@ -259,7 +261,7 @@ pub(super) fn must_force(
             tracing::warn!(
                 "force-new-cluster is ignored on a controller that joins: remove it from spec.storage.etcd.extraArgs"
             );
-            // Write the marker before the member exists: a restart after a crash has no `place`, and must not force either.
+            // Write the marker before the member exists. A restart after a crash has no `place`, and must not force a new cluster either.
             files::replace(&mark, b"", Access::new(FILE_MODE)).map(|()| false)
         }
         config::Datastore::Raft { force_new_cluster: true, .. } if mark.exists() => {
@@ -279,7 +281,7 @@ pub(super) fn must_force(
     }
 }
 
-/// Checks the files for an external etcd. kube-apiserver would only say that it cannot start.
+/// Checks the TLS files for an external etcd. With a bad file, kube-apiserver would only say that it cannot start.
 fn check_files(external: &ExternalCluster, data_dir: &Path) -> Result<(), DatastoreError> {
     let ExternalCluster { ca_file, client_cert_file, client_key_file, .. } = external;
     let files =

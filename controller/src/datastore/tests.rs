@@ -470,7 +470,7 @@ async fn a_database_that_went_back_while_the_controller_was_stopped_is_noticed()
     running.stop().await;
 }
 
-/// Moves and starts read their records this way.
+/// Moves and starts read their records in this way, without opening the store.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_of_a_closed_store_can_be_read_through_a_pooler_of_postgres() {
     let database = Database::start(database::Engine::Postgres, database::Durable::No).unwrap();

@@ -111,8 +111,8 @@ impl Candidate<'_> {
     }
 }
 
-/// Like `Candidate::refusal`, for a database that is not open. Reading the record this way may scan all rows, so it is done only
-/// after a start has failed.
+/// Like `Candidate::refusal`, for a database that is not open. Reading the move's record then may scan all rows, so this is
+/// called only after a start has failed.
 pub(super) async fn refusal_of_closed(
     database: SqlOptions,
     place: &str,
@@ -137,9 +137,10 @@ fn judge(cluster_id: u64, last_move: &LastMove, history: History) -> Verdict {
     }
     match last_move.state {
         MoveState::Running | MoveState::Marked if history == History::None => Verdict::Refuse,
-        // No copy is made with the state `Failed`: a controller has served this store, or the data was converted or restored.
+        // A move makes no copy with the state `Failed`. In that state, a controller has served this store, or the data was converted
+        // or restored.
         MoveState::Running | MoveState::Marked | MoveState::Failed(_) => Verdict::ServeWithWarning,
-        // `moving` refuses a store that the cluster has left.
+        // If the cluster has left this store, the module `moving` refuses it.
         MoveState::Arrived | MoveState::Checked | MoveState::Switched => Verdict::Serve,
     }
 }

@@ -12,7 +12,7 @@ use worker::host::paths::Paths;
 
 use super::moves::Moves;
 
-/// Tolerance for comparing modification times. Those of files that were copied together differ by less than this.
+/// Tolerance for comparing modification times. The times of files that were copied together differ by less than this.
 const USED_LATER_BY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub enum TakeoverError {
     Skew(String),
 }
 
-/// Reads the etcd in `etcd_dir` and checks that its members allow a takeover. Works while that etcd runs.
+/// Reads the etcd data in `etcd_dir`, and checks that this member is the only one and was not removed. Works while etcd runs.
 pub fn read_alone(etcd_dir: &Path) -> Result<EtcdDir, TakeoverError> {
     let dir = etcd_dir.to_owned();
     let etcd = EtcdDir::read(etcd_dir).map_err(|error| failed(etcd_dir, error))?;
@@ -99,8 +99,8 @@ pub fn must_run(paths: &Paths) -> bool {
             || matches!(read_alone(&paths.etcd_dir()), Err(TakeoverError::Members { .. })))
 }
 
-/// Fails if an etcd beside our store has run since the takeover. That is possible after a takeover by `+k0s.100`, and after an
-/// export.
+/// Fails if upstream's etcd has run on this machine's old data since our store took the data over. That is possible after a
+/// takeover by `+k0s.100`, and after an export.
 pub fn check_unused(paths: &Paths) -> Result<(), TakeoverError> {
     let dir = paths.etcd_dir();
     let own = paths.database_dir();

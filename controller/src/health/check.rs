@@ -39,7 +39,8 @@ const SERVERS_BY: u32 = 40;
 const CLIENTS_BY: u32 = 75;
 const STATE_BY: u32 = 88;
 const REMOVED_BY: u32 = 98;
-/// Time limit of one request, and how long a probe of a running pod is repeated, both in percent of the time limit.
+/// The time limit of one request, and the time for which a probe of a running pod is repeated. Both are in percent of the
+/// check's time limit.
 const REQUEST_WITHIN: u32 = 10;
 const REPEATED_FOR: u32 = 17;
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -81,7 +82,8 @@ pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Su
     )
     .await;
     if !matches!(removed, Ok(Ok(()))) {
-        let left = format!("the check could not remove all its objects ({}*) from kube-system", check.objects.name);
+        let left =
+            format!("the check could not remove all its objects ({}*) from kube-system", check.objects.name);
         check.outcomes.warn(Probe::Check, "", Fault::new(left, "Kubernetes removes them as soon as it can"));
     }
     check.outcomes.summary(begun.elapsed())

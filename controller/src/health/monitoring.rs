@@ -1,7 +1,7 @@
 //! The metrics port: one HTTPS port with the metrics of k0s, of its datastore and of each component.
 //!
-//! Invariant: only the path `/metrics` of a source is ever requested, and only for a caller that `access` allows. The port needs
-//! neither the API server nor a node, so it answers even when they are down.
+//! Invariant: k0s requests only the path `/metrics` from a component or the datastore, and only for a caller that `access` allows.
+//! The port needs neither the API server nor a node, so it answers even when they are down.
 
 mod access;
 mod machine;

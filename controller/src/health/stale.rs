@@ -1,7 +1,8 @@
 //! Reports settings of the machine that k0s and its components read only at their start, and that have changed since: the trusted
 //! CAs, the proxy variables of the service, and the host name.
 //!
-//! The worker role follows the addresses and DNS servers of a node, and `run::address` follows the address of a controller.
+//! Other changes are detected elsewhere: the worker role watches a node's addresses and DNS servers, and `run::address` watches a
+//! controller's address.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -15,7 +16,7 @@ use worker::status::problems::{Reporter, Severity};
 use crate::machine::service::Service;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// The places that `update-ca-certificates` and `update-ca-trust` write. The CAs are read again only if one of them has changed.
+/// The paths that `update-ca-certificates` and `update-ca-trust` write. The CAs are read again only if one of these paths has changed.
 const CA_PLACES: [&str; 5] = [
     "/etc/ssl/certs",
     "/etc/ssl/certs/ca-certificates.crt",
@@ -29,7 +30,7 @@ const RESTART: &str = "restart k0s with `k0s restart`; pods keep running";
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Naming {
     HostName,
-    /// `--node-name` gives the name, or the worker role reports its changes.
+    /// The host name needs no check here: either `--node-name` gives the name, or the worker role reports a changed host name.
     Other,
 }
 
@@ -55,7 +56,7 @@ pub async fn follow(naming: Naming) -> Infallible {
                 RESTART,
             );
         }
-        // The message has no values, because the URL of a proxy may contain a password.
+        // The message does not quote the variables' values, because the URL of a proxy may contain a password.
         let message = "the proxy variables of the k0s service have changed, but k0s and its components still use the values that they had \
             at startup";
         let remedy = format!("with systemd, run `systemctl daemon-reload`; then {RESTART}");

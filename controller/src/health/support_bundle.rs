@@ -29,7 +29,7 @@ use worker::status::client;
 use self::redact::Redactor;
 use crate::config::K0sConfig;
 
-/// Size limit of one entry. A longer file is cut at its beginning, and longer command output at its end.
+/// Size limit of one entry of the archive. A longer file loses its beginning, and longer command output loses its end.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 const POD_LOG_BYTES_MAX: u64 = 512 << 10;
 /// Time limit for one command. It is longer than `k0s check` takes.

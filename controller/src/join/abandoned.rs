@@ -20,7 +20,7 @@ use worker::host::paths::Paths;
 
 use crate::datastore::members::host;
 
-/// The longest answer is a line of text.
+/// Size limit of the reply. The longest valid reply is one line of text.
 const ANSWER_BYTES_MAX: usize = 1024;
 
 pub(super) fn path(cluster_id: u64) -> String {

@@ -50,14 +50,14 @@ const CONNECTIONS_MAX: usize = 256;
 const CONNECTIONS_OF_ADDRESS_MAX: usize = 16;
 /// Time limit for a whole request and its reply. Adding a member may have to wait until the datastore has elected a leader.
 const SERVED_WITHIN: Duration = Duration::from_secs(30);
-/// The only request that has a body sends just a host name and an address.
+/// Size limit of a request's body. Only one request has a body, which contains just a host name and an address.
 const BODY_BYTES_MAX: usize = 16 * 1024;
 /// Time limit for kube-apiserver to look up a token's Secret.
 const TOKEN_WITHIN: Duration = Duration::from_secs(5);
 /// Time limit for another member to accept a connection.
 const PROBE_WITHIN: Duration = Duration::from_secs(2);
-/// A controller that was added but never started blocks others, because only one can join at a time. It is removed once it has
-/// shown no sign of life for this long.
+/// Only one controller can join at a time, so a controller that was added as a member but never started blocks the others.
+/// That member is removed once it has shown no sign of life for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
 /// Makes a client of this node's kube-apiserver.
@@ -71,7 +71,7 @@ pub struct Settings {
     /// Called for each request, because a client keeps the certificate that it was created with, and k0s renews that certificate.
     pub client: ClientMaker,
     pub storage: DatastoreKind,
-    /// `None` if the datastore has no members, so that a joining controller only needs to be configured for it.
+    /// `None` if the datastore has no members. A joining controller then needs only the right storage in its configuration.
     pub members: Option<Members>,
     pub elections: Elections,
 }
@@ -94,7 +94,8 @@ pub struct JoinApi {
 struct Service {
     settings: Settings,
     controller: OnceLock<Controller>,
-    /// Held while a member is added. It holds the id of a member that has not started yet, and when that was first noticed.
+    /// Locked while a member is added. It contains the id of a member that has not started yet, and the time at which this API
+    /// first noticed that member.
     addition: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
 
@@ -207,7 +208,8 @@ impl Service {
             }
         }
         if members.is_none() && !is_upstream && storage.is_shared() && self.controller.get().is_some() {
-            // If the cluster has moved here from a raft group of one member, its leader elections are still turned off.
+            // If the cluster had a raft group of one member before it moved to this storage, the components still run without
+            // leader election. Turn it on before a second controller joins.
             self.settings.elections.require().await;
         }
         if is_upstream {
@@ -327,7 +329,9 @@ impl Service {
                 *unstarted = None;
             }
             if unstarted.is_none() || first_seen.elapsed() < ABANDONED_AFTER {
-                let text = format!("another controller is joining, at {at}, and only one controller can join at a time");
+                let text = format!(
+                    "another controller is joining, at {at}, and only one controller can join at a time"
+                );
                 return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, text));
             }
             tracing::warn!(

@@ -44,7 +44,7 @@ const ANSWER_BYTES_MAX: usize = 1024 * 1024;
 /// If this environment variable is `1`, the controller joins although its security settings are weaker than the cluster's.
 const ACCEPT: &str = "K0S_ACCEPT_DIFFERENT_SETTINGS";
 
-/// This machine, as the others will know it.
+/// The joining machine, as the other controllers will know it.
 #[derive(Debug, Clone)]
 pub struct Newcomer {
     pub node: String,
@@ -220,7 +220,10 @@ impl Api<'_> {
                     if refusal.is_none() {
                         deadline = Instant::now() + KNOWN_WITHIN;
                     }
-                    format!("{}, unless the token is pre-shared and its Secret is on its way", refusal.insert(error))
+                    format!(
+                        "{}, unless the token is pre-shared and its Secret is on its way",
+                        refusal.insert(error)
+                    )
                 }
                 Err(Failure::Final(error)) => return Err(error),
                 Err(Failure::Passing(reason)) => reason,

@@ -1,4 +1,4 @@
-//! The JSON documents of the join API. They are upstream's, with additional fields that upstream's clients ignore.
+//! The JSON documents of the join API. They have upstream's format, with additional fields that upstream's clients ignore.
 
 use std::collections::BTreeMap;
 
@@ -64,13 +64,13 @@ pub struct Authorities {
     ca: Pair,
     sa_key: Pem,
     sa_pub: Pem,
-    /// Not in upstream, where every controller has its own front-proxy CA and does not trust those of the others.
+    /// Not in upstream, where every controller has its own front-proxy CA and does not trust the other controllers' CAs.
     front_proxy: Pair,
     /// Not in upstream: the kind of the cluster's datastore. A controller with another kind would create a second cluster.
     pub storage: String,
     /// Not in upstream: the controller's clock, in seconds since 1970.
     pub time: i64,
-    /// Not in upstream: those of [`FURTHER_FILES`] that exist.
+    /// Not in upstream: the contents of each file in [`FURTHER_FILES`] that exists.
     #[serde(default)]
     pub(super) files: Files,
     /// Not in upstream, and not in releases before `+k0s.102`: the settings that a joining controller must have, too.

@@ -28,7 +28,7 @@ use crate::config::{Datastore, Secret};
 use crate::datastore::{self, DatastoreError, Standing};
 use crate::pki::{authorities, journal};
 
-/// A token has about 2 KiB.
+/// Size limit for reading a token. A real token has about 2 KiB.
 const TOKEN_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Things that a controller needs from the cluster that it joins.
@@ -129,7 +129,7 @@ pub(crate) async fn enter_as(entrant: Entrant<'_>, wanted: Wanted) -> Result<Opt
             let newcomer = Newcomer { node: member_name, storage: datastore.kind(), peer_address };
             let (joined, texts) = client::join_with_files(&token, &newcomer, settings.as_ref()).await?;
             let dir = paths.pki_dir();
-            // Write the files only into a directory that the import of the CAs will accept.
+            // Write the files only if the import of the CAs will accept this directory. It refuses one with another cluster's CA.
             if authorities::are_imported(&dir) || journal::is_own_ca(&dir, &joined.authorities.ca.certificate)
             {
                 for (name, text) in texts.iter().filter(|(name, _)| FURTHER_FILES.contains(&name.as_str())) {

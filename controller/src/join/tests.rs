@@ -25,7 +25,7 @@ use crate::datastore::tests::{ADDRESS, GROUP, Machine, PKI, end_of_group, raft};
 use crate::pki::certificate::{LeafSpec, Subject};
 use crate::pki::names::Name;
 
-/// A running controller's join API, as one that joins sees it.
+/// The join API of a running controller, as a joining controller sees it.
 struct Running {
     pki_dir: PathBuf,
     storage: DatastoreKind,

@@ -1,4 +1,4 @@
-//! The API servers of the cluster, as the endpoints of the service `kubernetes` and the controllers' leases list them.
+//! The API servers of the cluster. They are found in the endpoints of the service `kubernetes` and in the controllers' leases.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

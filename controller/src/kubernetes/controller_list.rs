@@ -1,6 +1,7 @@
 //! The one list of the cluster's controllers and witnesses, whether they run or not.
 //!
-//! Each has a Lease in `kube-node-lease`, which stays when it stops. `cluster::controllers::own_lease` writes that Lease.
+//! Each of these machines has a Lease in `kube-node-lease`, which remains when the machine stops.
+//! `cluster::controllers::own_lease` writes that Lease.
 //!
 //! Invariant: no worker can get onto the list. A kubelet can put any label on its own Lease, but that Lease has the name of its
 //! node, and no node gets a name that begins with [`PREFIX`] (`cluster::nodes::names`). Code that looks for controllers must
@@ -45,11 +46,11 @@ pub struct Controller {
     /// The machine's node name, whether it runs pods or not.
     pub node: String,
     pub address: Option<IpAddr>,
-    /// The configured names and addresses in its serving certificates.
+    /// The configured names and addresses in the controller's serving certificates.
     pub names: Vec<String>,
     pub settings: Option<CommonSettings>,
     pub is_witness: bool,
-    /// True if it has released its lease, as k0s does when it stops. A controller that has crashed has not.
+    /// True if the controller has released its lease, as k0s does when it stops. False for a controller that has crashed.
     pub has_stopped: bool,
 }
 
@@ -59,7 +60,8 @@ impl Controller {
         let name = lease.name_any();
         let host = name.strip_prefix(PREFIX)?;
         let annotations = lease.annotations();
-        // Earlier releases have host and address in the holder's name, and upstream k0s has the host in the lease's name.
+        // Earlier releases put the host name and the address into the lease's `holderIdentity`. Upstream k0s puts the host name
+        // into the lease's name.
         let of_holder = holder(lease).and_then(|holder| {
             let (host, address) = holder.rsplit_once('-')?;
             Some((host, address.parse().ok()?))

@@ -1,8 +1,10 @@
-//! Turns off leader elections while a raft group has only one controller. Their leases would be most of an idle node's writes.
+//! Turns off leader elections while a raft group has only one controller. Renewals of the election leases would otherwise be most
+//! of an idle node's writes.
 //!
 //! ```text
 //! needed ─► the group has one member ─► spared ─► a controller asks to join ─► requested ─► the components elect ─► needed
 //! ```
+//! In the state `Spared`, the components run without leader election.
 //! Invariant: the join API adds a member only in the state `Needed`. So the components that run without leader election have
 //! stopped before a second controller has a datastore.
 

@@ -4,10 +4,12 @@
 //! watches, period, retries ─► observe ─► decide (pure) ─┬─► steps ─► act, side by side ─► failures ─┬─► `k0s status`
 //!                                                       └─► problems ───────────────────────────────┘
 //! ```
+//! A *round* is one call of `observe` and `decide`.
+//!
 //! Invariant: a [`Subject`] has at most one step in flight, and its next step is decided from facts that were read after the
 //! previous step ended. A failed step is decided again after a pause, and does not block other steps. A successful step does not
-//! start a new round by itself, but its effect does, through a watch. The caches take in all waiting events before a round, and
-//! keep doing so during it. `failure` has the rule for when a failure is shown.
+//! start a new round by itself, but its effect does, through a watch. The caches process all waiting events before a round, and
+//! keep doing so during the round. `failure` has the rule for when a failure is shown.
 
 pub mod api;
 mod decision;
@@ -44,7 +46,7 @@ pub use self::watches::{Cache, Connect, OnDemand, Watches, all, named};
 /// Minimum time between the end of a round and the start of the next. A burst of changes then causes only a few rounds, and slow
 /// rounds leave time for the watches.
 const ROUND_GAP: Duration = Duration::from_millis(50);
-/// A round that is due waits while more events are ready, but at most this long.
+/// A round that is due first lets the caches process the watch events that have already arrived, but for at most this long.
 const TAKE_IN_WITHIN: Duration = Duration::from_secs(1);
 /// A round or a step that is still running this long after its time limit has blocked its task, and is reported as overdue.
 const OVERDUE_AFTER: Duration = Duration::from_secs(30);
@@ -198,8 +200,8 @@ async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Failure
     timeout(limit, work).await.map_err(|_| Failure::Transient(format!("no answer within {limit:?}")))?
 }
 
-/// Runs steps until the next round is due. Returns false if nothing has changed, and the round only repeats an earlier one that
-/// ran while a step was in flight.
+/// Runs steps until the next round is due. Returns false if nothing has changed, so that the next round is needed only because
+/// an earlier round ran while a step was in flight.
 async fn next_round(
     steps: &mut Steps<'_>,
     watches: &mut Watches,
@@ -228,7 +230,7 @@ async fn next_round(
     }
 }
 
-/// Reports these problems, and resolves the previously shown problems that are not among them.
+/// Reports `problems`, and clears each problem in `shown` that is no longer among them.
 fn show(mut problems: Vec<(Subject, String)>, shown: &mut BTreeMap<(String, String), Reporter>) {
     if let Some((first, _)) = problems.get(SHOWN_MAX) {
         let more = Subject::new(first.severity, &first.name).key("more");
@@ -275,7 +277,7 @@ pub async fn with_newest_client<F: Future<Output = Infallible>>(
     }
 }
 
-/// Repeats `attempt` until it succeeds, for work outside of a part. Its failures are shown by the same rule as those of a part.
+/// Repeats `attempt` until it succeeds. This is for work outside of a part, but failures are shown by the same rule as for parts.
 pub async fn until_ok<T, F: Future<Output = Result<T, Failure>>>(
     subject: Subject,
     attempt: impl Fn() -> F,

@@ -139,7 +139,8 @@ fn schema<T: JsonSchema>() -> Value {
     structure(settings.into_generator().into_root_schema_for::<T>().as_value())
 }
 
-/// Reduces a schema to its types and required fields. With defaults, the API server would write them into users' objects.
+/// Reduces a schema to its types and required fields. If the schema had default values, the API server would write them into
+/// users' objects.
 fn structure(schema: &Value) -> Value {
     let kept = schema.as_object().into_iter().flatten().filter_map(|(key, value)| match key.as_str() {
         "type" | "required" => Some((key, value.clone())),
@@ -152,8 +153,8 @@ fn structure(schema: &Value) -> Value {
     kept.collect()
 }
 
-/// A value that keeps the JSON it was read from, including unknown fields. So releases that know different fields compute the
-/// same digest of it.
+/// A value that keeps the JSON it was read from, including unknown fields. So all releases compute the same digest of the value,
+/// even if they know different fields.
 #[derive(Debug, Clone, Default, PartialEq, JsonSchema)]
 #[schemars(with = "T")]
 pub struct Verbatim<T> {
@@ -197,7 +198,7 @@ pub fn now() -> String {
 mod tests {
     use super::*;
 
-    /// Only the CRD of Chart gains fields in an existing cluster. A new field of any other kind would be dropped there.
+    /// In an existing cluster, k0s adds fields only to the CRD of Chart. The API server would drop a new field of any other kind.
     #[test]
     fn definitions_are_those_of_release_100() {
         let released = include_str!("resources/definitions-100.jsonl").lines();

@@ -127,13 +127,13 @@ pub fn bundle_with_logins(
     }
     let _bar = progress::waiting("writing the archive");
     let mut export = containerd.ctr();
-    // Use `--local`: through the transfer service, ctr can exit with 0 before it has written the end of the archive.
+    // Use `--local`. Without it, ctr uses containerd's transfer service, and can exit with 0 before the archive is complete.
     export.args(["images", "export", "--local", "--platform", &download.platform]).arg(output).args(&names);
     // If `output` is `-`, ctr writes the archive to standard output.
     run(export.stdout(Stdio::inherit()))
 }
 
-/// A containerd that only stores images. Dropping it ends the process and deletes everything.
+/// A containerd that only stores images. Dropping it ends the process and deletes all its files.
 struct Containerd {
     process: Child,
     directory: TempDir,
@@ -183,8 +183,8 @@ impl Containerd {
         command
     }
 
-    /// Puts the login into a file, because every user can read a process's arguments. containerd sends the header to the registry
-    /// and to the token server that the registry names.
+    /// Writes the login into a file as an `Authorization` header, because every user can read a process's arguments. containerd
+    /// sends that header to the registry, and to the token server that the registry names.
     fn log_in(&mut self, registry: String, authorization: &Secret) -> io::Result<()> {
         let hosts = self.directory.path().join(format!("hosts-{}", self.logins.len()));
         fs::create_dir_all(hosts.join("_default"))?;
@@ -237,8 +237,8 @@ impl Drop for Containerd {
     }
 }
 
-/// Returns containerd's configuration. It sets the sockets' owner, because an ordinary user cannot give them to root, the default
-/// owner. It disables the plugins that run pods or that create directories such as `/opt/containerd`.
+/// Returns containerd's configuration. It sets the sockets' owner, because the default owner is root, and an ordinary user cannot
+/// create files for root. It disables the plugins that run pods or that create directories such as `/opt/containerd`.
 fn configuration(directory: &Path) -> String {
     let quoted = |name: &str| serde_json::Value::from(directory.join(name).to_string_lossy()).to_string();
     let owner = format!("uid = {}\ngid = {}\n", rustix::process::geteuid(), rustix::process::getegid());

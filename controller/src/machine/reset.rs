@@ -81,7 +81,10 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
         directories_of(options).iter().zip(&own).filter(|((path, _), own)| own.is_none() && has_files(path))
     {
         if !own.iter().flatten().any(|other| other.contains(path)) {
-            tracing::warn!("{} ({flag}) does not appear to belong to k0s, so it is left as it is", path.display());
+            tracing::warn!(
+                "{} ({flag}) does not appear to belong to k0s, so it is left as it is",
+                path.display()
+            );
         }
     }
 
@@ -116,7 +119,7 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
         is_gone &= problems.note("directories", directory.remove());
     }
     if has_traces {
-        // The cleanup after pods is incomplete, so leave a sign from which the next reset knows that pods ran here.
+        // The cleanup after pods is incomplete. Mark the data directory, so that the next reset knows that pods ran here.
         problems.note("directories", Purpose::Data.of(&paths.data_dir).claim(DIRECTORY));
         problems.note("directories", fs::create_dir_all(paths.containerd_dir()));
     }
@@ -156,7 +159,7 @@ fn data_of(options: &Options) -> Result<Option<Owned<'_>>, ResetError> {
         return Err(ResetError::NotDirectory { path: path.to_path_buf(), flag });
     }
     let data = Owned::data_dir(&paths.data_dir, service.map(|_| paths.data_dir.as_path()));
-    // If a service is installed, continue in order to remove it, even though its directory is kept.
+    // If a service is installed, continue in order to remove the service, even though the data directory is kept.
     if data.is_none() && has_files(&paths.data_dir) && service.is_none() {
         return Err(ResetError::ForeignDirectory(paths.data_dir.clone()));
     }
@@ -167,7 +170,8 @@ fn has_files(path: &Path) -> bool {
     path.exists() && !owned::is_empty(path)
 }
 
-/// If this k0s has run no pods, the machine's firewall rules, interfaces and logs may belong to another Kubernetes.
+/// True if this k0s has run pods. If it has not, the machine's firewall rules, interfaces and logs may belong to another
+/// Kubernetes installation.
 fn has_run_pods(paths: &Paths, kubelet: Option<&Owned>, data: Option<&Owned>) -> bool {
     let mark = paths.containerd_dir();
     kubelet.is_some() || mark.exists() && data.is_some_and(|data| data.contains(&mark))

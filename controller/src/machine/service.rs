@@ -41,12 +41,12 @@ pub struct Service {
     manager: Manager,
 }
 
-/// Command that a new service runs.
+/// The command that a new service runs, with its settings.
 #[derive(Debug)]
 pub struct Definition {
     pub role: Role,
     pub executable: PathBuf,
-    /// Arguments of k0s, the command included.
+    /// Arguments of k0s, including the subcommand.
     pub arguments: Vec<String>,
     pub environment: Vec<(String, String)>,
     /// Files and directories whose file systems must be mounted first. On an empty mount point, k0s would create a new cluster.
@@ -66,7 +66,9 @@ pub enum ServiceError {
     NoManager,
     #[error("{file} exists already: replace it with --force")]
     Exists { file: PathBuf },
-    #[error("{other} is installed on this machine, and only one k0s can run here: remove that service with `k0s reset`")]
+    #[error(
+        "{other} is installed on this machine, and only one k0s can run here: remove that service with `k0s reset`"
+    )]
     OtherRole { other: &'static str },
     /// `text` names the value without showing it, because it may be a secret.
     #[error(
@@ -235,7 +237,8 @@ impl Service {
         self.manager.file(self.role)
     }
 
-    /// Arguments that the service gives to k0s, the command included. Definitions of upstream's k0s are understood, too.
+    /// Returns the arguments that the service gives to k0s, including the subcommand. It also reads service definitions that
+    /// upstream's k0s has written.
     pub fn arguments(self) -> Result<Vec<String>, ServiceError> {
         let file = self.file();
         let definition = fs::read_to_string(&file).map_err(FileError::on("read", &file))?;

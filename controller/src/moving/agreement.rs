@@ -1,7 +1,8 @@
-//! Checks that all members of the old store have the same data. The copy is made from one member and compared only with it.
+//! Checks that all members of the old store have the same data. This is needed because a move copies the data from one member, and
+//! compares the copy only with that member.
 //!
-//! Each controller hashes its own member of raft or of upstream's etcd, and reports the hash to the others. With an external
-//! etcd, the leader of the move asks every member. SQLite and a database server have only one copy, so they need no check.
+//! With raft or upstream's etcd, each controller hashes the data of its own member, and reports the hash to the others. With an
+//! external etcd, the leader of the move asks every member. SQLite and a database server have only one copy, so they need no check.
 //! `checks` calls this.
 
 use std::collections::BTreeMap;
@@ -68,7 +69,8 @@ pub async fn check(team: &Team<'_>, site: &Site, old: Channel, size: u64) -> Res
             format!("remove {}", Vec::from_iter(names.iter().map(removal)).join(", remove "))
         }
         Verdict::NoMajority | Verdict::Compacted(_) => {
-            "no majority agrees, so find out which member has the right data, remove the other members".to_owned()
+            "no majority agrees, so find out which member has the right data, remove the other members"
+                .to_owned()
         }
     };
     let listed = Vec::from_iter(hashes.iter().map(|(name, hash)| format!("{name} has {:08x}", hash.value)));
@@ -86,7 +88,7 @@ async fn of_controllers(team: &Team<'_>, own_member: Channel) -> Result<Hashes> 
         team.own.send_modify(|report| report.hash = Some(own));
         let hashes = team
             .until(|all| {
-                // A controller that runs `+k0s.101` passes its checks without a hash.
+                // A controller that runs `+k0s.101` passes its checks without reporting a hash.
                 let is_complete = all.len() == team.record.controllers.len()
                     && all.values().all(|report| report.hash.is_some() || report.step >= Step::Checked);
                 let hashes: Hashes =
@@ -170,7 +172,9 @@ async fn hash(member: Channel, revision: i64) -> Result<DataHash> {
     {
         Ok(reply) => Ok(DataHash { value: reply.hash, compact_revision: reply.compact_revision }),
         Err(status) if status.code() == tonic::Code::OutOfRange => {
-            bail!("the datastore was compacted while the members' data was being compared: repeat the command")
+            bail!(
+                "the datastore was compacted while the members' data was being compared: repeat the command"
+            )
         }
         Err(status) => bail!("a member cannot hash its data: {}", status.message()),
     }

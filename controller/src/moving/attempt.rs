@@ -1,4 +1,5 @@
-//! One controller's steps in a move, up to the switch. Their future can be dropped at any point, and `outcome` cleans up.
+//! One controller's steps in a move, up to the switch. The future that runs them can be dropped at any point, and `outcome` then
+//! cleans up.
 
 use std::future::pending;
 use std::time::Duration;
@@ -53,7 +54,10 @@ pub async fn take_part(
 ) -> Result<()> {
     let board = Board::of(old.channel());
     let seen = board.read().await?;
-    ensure!(seen.cluster_id == record.from, "the move was restored from a backup that was taken while it ran, and cannot continue");
+    ensure!(
+        seen.cluster_id == record.from,
+        "the move was restored from a backup that was taken while it ran, and cannot continue"
+    );
     let Secrets { target, ca } = record.secrets(&site.paths)?;
     let own = Report {
         id: record.id,
@@ -151,11 +155,16 @@ impl Attempt<'_> {
         team.meet(Step::Copied).await;
         fault::step("open the new store")?;
         let Datastore::Raft { peer_address, .. } = datastore else {
-            // Check for the copy first. If the data source leads to another database here, opening would create a store in it.
+            // First check that the database has the copy. If the data source leads to another database on this controller, opening
+            // it would create a new store there.
             let database = database(datastore).context("SQLite is for one controller")?;
             let has_copy =
                 MoveRecord::in_database(&database).await?.is_some_and(|found| found.id == record.id);
-            ensure!(has_copy, "the data source leads to another database on this controller than on {}", record.leader);
+            ensure!(
+                has_copy,
+                "the data source leads to another database on this controller than on {}",
+                record.leader
+            );
             return within(
                 limit,
                 "the new store did not open",

@@ -27,7 +27,7 @@ pub struct Request<'a> {
     pub is_dry_run: bool,
     /// The operator has confirmed that only this cluster uses the external etcd.
     pub is_only_client: bool,
-    /// The peer port of a new raft group while upstream's etcd still occupies the usual port.
+    /// The peer port that a new raft group uses while upstream's etcd still occupies the usual port.
     pub interim_port: u16,
 }
 
@@ -95,7 +95,7 @@ impl Request<'_> {
     async fn record(&self, old: &Datastore, new: &Datastore, from: u64) -> Result<MoveRecord> {
         let controllers = self.check(old, new).await?;
         let is_raft = matches!(new, Datastore::Raft { .. });
-        // After upstream's etcd, the new group reuses that etcd's CA, which all controllers already have.
+        // In a move away from upstream's etcd, the new raft group reuses that etcd's CA, which all controllers already have.
         let ca =
             is_raft.then(|| member::authority(&self.paths.pki_dir(), &self.spec.storage.etcd)).transpose()?;
         let secrets =
@@ -190,7 +190,8 @@ pub async fn cancel(board: &Board, seen: &Seen) -> Result<String> {
     }
 }
 
-/// Copies the record of the last rotation from its Secret, which an external etcd needs, to the key where our storages keep it.
+/// Copies the record of the last key rotation from a Secret to a key of the datastore. A cluster on an external etcd keeps the
+/// record in the Secret, but a cluster on our storages keeps it under the key.
 async fn copy_rotation_record(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let (rotation, version) = RotationStore::of(paths, spec).read().await?;
     if version > 0 {

@@ -46,7 +46,10 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
     let database = database(target);
     disk(paths, size * (u64::from(team.leads()) + u64::from(database.is_none())))?;
     if let Some(database) = database {
-        ensure!(!site.is_sole, "--sole-controller needs raft or SQLite: restart this controller without that flag");
+        ensure!(
+            !site.is_sole,
+            "--sole-controller needs raft or SQLite: restart this controller without that flag"
+        );
         match team.leads() {
             true => {
                 vacant(&database, team.record.from, paths).await?;
@@ -57,7 +60,9 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
     }
     if let Datastore::ExternalEtcd(external) = site.datastore()? {
         let users = answer(AuthClient::new(old.clone()).user_list(AuthUserListRequest {})).await?;
-        users.map_err(failed).context("the move needs etcd's role root to take a snapshot and to make etcd refuse writes")?;
+        users
+            .map_err(failed)
+            .context("the move needs etcd's role root to take a snapshot and to make etcd refuse writes")?;
         only_tenant(&old.clone().into(), &external).await?;
     }
     let port = team.record.peer_port;
@@ -116,7 +121,7 @@ fn disk(paths: &Paths, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Accepts a database without data, or with the copy that a failed move has made of the store `in_use`.
+/// Checks that the target database is empty, or holds only a copy of the store `in_use` that a failed move has left.
 pub async fn vacant(database: &SqlOptions, in_use: u64, paths: &Paths) -> Result<()> {
     if database.is_empty().await? {
         return Ok(());
@@ -141,7 +146,7 @@ pub fn prefix(external: &ExternalCluster) -> String {
     format!("/{}", external.etcd_prefix.trim_matches('/'))
 }
 
-/// Refuses an etcd that has keys of other clients, because the fence after the move would block their writes.
+/// Refuses an etcd that has keys of other clients. After the move, k0s makes that etcd refuse all writes, including theirs.
 async fn only_tenant(etcd: &Client, external: &ExternalCluster) -> Result<()> {
     let own = [
         format!("{}/", prefix(external).trim_end_matches('/')),

@@ -37,7 +37,7 @@ const PIECE_WITHIN: Duration = Duration::from_secs(60);
 /// The most pieces of a snapshot that are written in one batch. etcd sends pieces of 32 KiB.
 const PIECES_MAX: usize = 32;
 
-/// Owns the new store while it opens and afterwards. It outlives the attempt, whose future can be dropped at any point.
+/// Owns the new store while it opens and afterwards. It outlives the future of `attempt`, which can be dropped at any point.
 #[derive(Default)]
 pub struct NewStore {
     opening: Option<JoinHandle<Result<Store>>>,
@@ -140,8 +140,8 @@ pub async fn save(store: Channel, directory: &Path, progress: impl Fn(u64)) -> R
 }
 
 impl Snapshot {
-    /// Checks that the snapshot has this move's record in flight, which marks the copy as unfinished. This can fail because a
-    /// lagging member lacks the record, or because the move ended just before the snapshot was taken. Blocks.
+    /// Checks that the snapshot contains this move's record in a state that is in flight. That record marks the copy as unfinished.
+    /// The check can fail because a lagging member lacks the record, or because the move ended just before the snapshot. Blocks.
     pub fn check_record(&self, id: u64) -> Result<()> {
         let reader = SnapshotReader::open(&self.file, TrailerPolicy::Skipped)?;
         let mut versions = reader.records();

@@ -14,9 +14,9 @@ use crate::operation::turns::{Controller, Progress};
 pub enum Duty {
     Serve,
     TakePart,
-    /// The recorded move has brought the controller to this store, and the controller must report its arrival.
+    /// The recorded move has brought the controller to this store, and the controller must report that it now uses the store.
     ReportArrival,
-    /// The cluster has left this store without the controller, which must not serve it.
+    /// The cluster has left this store without the controller, so the controller must not serve the store.
     Stop,
 }
 
@@ -27,7 +27,7 @@ pub struct OldStore {
     pub database: Option<Target>,
 }
 
-/// `last` is the id of the last move in which this controller has switched.
+/// Decides what the controller must do. `last` is the id of the last move in which this controller has switched.
 pub fn duty(record: &MoveRecord, last: Option<u64>) -> Duty {
     match record.state {
         MoveState::Switched => Duty::Stop,
@@ -60,7 +60,8 @@ pub fn note_switch(moves: &mut Moves, switch: Switch, old: OldStore) {
     moves.switch = Some(Switch { is_decided: true, ..switch });
 }
 
-/// The controllers up to `own` in the order of their names, for a step that restarts something. `own` has not taken the step yet.
+/// Lists the controllers that take a restarting step before `own`, in the order of their names, followed by `own` itself.
+/// `own` has not taken the step yet.
 pub fn queue(reports: &BTreeMap<String, Report>, step: Step, own: &str) -> Vec<Controller<String>> {
     let earlier = reports.iter().take_while(|(name, _)| name.as_str() < own).map(|(name, report)| {
         Controller::new(name.clone(), if report.step >= step { Progress::Done } else { Progress::Waiting })
@@ -103,7 +104,7 @@ pub mod tests {
 
     #[test]
     fn no_controller_serves_a_store_that_the_cluster_has_left() {
-        // The state, the duty of a controller that has not switched, and that of one that has.
+        // Each row has a state, the duty of a controller that has not switched, and the duty of a controller that has.
         for (state, before, after) in [
             (Running, Duty::TakePart, Duty::ReportArrival),
             (Marked, Duty::TakePart, Duty::ReportArrival),
@@ -122,7 +123,7 @@ pub mod tests {
 
     #[test]
     fn a_copy_with_the_mark_does_not_prove_the_switch() {
-        // The state, and whether it proves the switch in the old store and in the new one.
+        // Each row has a state, whether it proves the switch in the old store, and whether it does so in the new store.
         for (state, in_old, in_new) in [
             (Running, false, false),
             (Marked, false, false),

@@ -2,7 +2,7 @@
 //!
 //! | directory | content |
 //! |---|---|
-//! | `incoming` | the new store, until the old one's files are out of the way |
+//! | `incoming` | the new store, until the old store's files have been moved away |
 //! | `arrived` | the new store from then on, while its files are moved up to `<data>/db` |
 //! | `retired-<id>` | the old store, until it is pruned |
 
@@ -112,7 +112,7 @@ pub(super) fn retired_store(paths: &Paths, id: u64) -> PathBuf {
     paths.database_dir().join(format!("{RETIRED}{id:016x}"))
 }
 
-/// The SQLite databases that moves and conversions have set aside, without their companion files such as `-wal`.
+/// The SQLite databases that moves and conversions have renamed and left behind, without their companion files such as `-wal`.
 pub(super) fn retired_databases(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
     let mut all = retired(paths)?;
     all.retain(|path| {
@@ -144,8 +144,8 @@ fn is_set_aside(name: &str, moved: &str) -> bool {
     middles.any(|middle| middle.is_empty() || is_number(middle))
 }
 
-/// The files of this controller's store, and of the `retired` databases that any process has open. A file behind a symbolic
-/// link is listed under both names.
+/// Returns the files that are in use: the files of this controller's store, and the files of each `retired` database that some
+/// process has open. A file behind a symbolic link is listed under both names.
 pub(super) fn in_use(
     datastore: &Datastore,
     retired: &[PathBuf],

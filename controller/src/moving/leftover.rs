@@ -16,7 +16,7 @@ use crate::datastore::moves::Target;
 use crate::operation::move_record::{MoveRecord, MoveState};
 use crate::os::blocking::blocking;
 
-/// Time for a database that has just answered to return the id of its store.
+/// Time limit for reading the id of the store from a database that has just answered another query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 /// A store in a database in which this controller may have left data.
@@ -32,7 +32,7 @@ pub enum Leftover {
     InUse,
     /// The old store of a move. No controller will start on it again.
     Retired,
-    /// The copy that a failed move has made of the store with this id. No controller has started on it.
+    /// A copy of the store with the id `of`, which a failed move has left. No controller has started on the copy.
     Copy { of: u64 },
     /// Any other store. Another controller or another cluster may be using it.
     Unknown,
@@ -62,7 +62,8 @@ pub async fn cluster_id(database: &SqlOptions) -> Result<Option<u64>> {
     })
 }
 
-/// `last_move` comes from the record in the store `cluster_id`: the id of the store in which that move began, and its state.
+/// `last_move` comes from the move record in the store `cluster_id`. It has the id of the store in which that move began, and the
+/// move's state.
 fn classify(cluster_id: u64, last_move: Option<(u64, &MoveState)>, in_use: u64) -> Leftover {
     match last_move {
         _ if cluster_id == in_use => Leftover::InUse,
@@ -83,7 +84,7 @@ mod tests {
         const STORE: u64 = 1;
         const OTHER: u64 = 2;
         const THIRD: u64 = 3;
-        // The state, the result if the move began in this store, and the result if it began in another one.
+        // Each row has a state, the result if the move began in this store, and the result if it began in another store.
         let rows = [
             (MoveState::Running, Unknown, Copy { of: OTHER }),
             (MoveState::Marked, Unknown, Copy { of: OTHER }),

@@ -25,7 +25,8 @@ const PAGE_KEYS: i64 = 64;
 /// The size of kube-apiserver's request to update an object, without the key and the value.
 const ENVELOPE_BYTES: usize = 128;
 
-/// Refuses a move that would leave an object unchangeable, and warns if only future objects are affected.
+/// Refuses the move if an existing object would be too large to update in the new store. Warns if the new store's lower limit
+/// affects only future objects.
 pub async fn check(team: &Team<'_>, old: &Client) -> Result<()> {
     // The lowest limit counts: any controller may become the raft leader, which applies its own limit to all requests.
     let lowest = team

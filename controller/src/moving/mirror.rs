@@ -34,7 +34,7 @@ const WRITE_WITHIN: Duration = Duration::from_secs(60);
 /// The bytes of keys and values that are compared at a time.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 const LEASES_IN_FLIGHT_MAX: usize = 256;
-/// The new store is up to date when it needs less time than this to get the old one's newest revision.
+/// The new store counts as up to date if it reaches the old store's newest revision within this time.
 const LAG_MAX: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 const OVERTAKEN: &str = "a compaction has removed changes that were not copied yet: repeat the command. If this happens again, raise \
@@ -63,7 +63,7 @@ impl<'a> Mirror<'a> {
     pub async fn follow(&self) -> Result<()> {
         let mut revision = self.store.view().revision;
         loop {
-            // Watch again after a break, because this watch is closed together with the clients' watches. If the old store is
+            // Start a new watch when this one ends, because it is closed together with the clients' watches. If the old store is
             // gone, other code ends the move.
             if let Ok(replies) = self.old.watch(revision + 1).await {
                 let mut replies = replies.ready_chunks(REPLIES_MAX);
@@ -202,7 +202,8 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    /// Fails if another program wrote a key after `revision`, when all clients were held. That program would miss the switch.
+    /// Fails if another program wrote a key after `revision`, from which on all controllers made their clients wait. That program
+    /// would keep using the old store after the switch.
     pub async fn refuse_writers(&self, mut revision: i64) -> Result<()> {
         let newest = self.old.revision().await?;
         let mut replies = self.old.watch(revision + 1).await?;
@@ -221,8 +222,8 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    /// Runs after the mark. Compares the numbers of keys, and copies the lease changes that a watch does not show. A lease that
-    /// has expired since the mark still has its keys in the new store, and expires there again.
+    /// Runs after the mark (the last write that is copied). Compares the numbers of keys, and copies the lease changes that a watch
+    /// does not show. A lease that has expired since the mark still has its keys in the new store, and expires there again.
     pub async fn complete(&self) -> Result<()> {
         let view = self.store.view();
         let all = RangeRequest {

@@ -1,7 +1,7 @@
 //! Ends a move on one controller: finds out whether the switch has happened, and continues with the old store or the new one.
 //!
-//! The record in the old store decides. That store stops after a switch, so the new store repeats the decision for a controller
-//! that has missed it. `recovery` asks both stores in the same way when a controller starts.
+//! The record in the old store decides. But the old store stops after a switch, so the new store's record also shows the decision,
+//! for a controller that has missed it. `recovery` asks both stores in the same way when a controller starts.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -25,12 +25,12 @@ use crate::os::fault;
 
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 const SHOWN_AFTER: Duration = Duration::from_secs(5);
-/// Time to fence an old store on a server, which keeps running after the move. A raft group needs no such effort, because its
-/// members stop and their files are renamed.
+/// Time limit for fencing (blocking all writes to) an old store on a server, which keeps running after the move. This matters less
+/// for a raft group, because its members stop and their files are renamed.
 const FENCE_SERVER_WITHIN: Duration = Duration::from_secs(60);
 /// Time for the first attempt to fence the old store. It is short, because the clients are waiting.
 const FENCE_WITHIN: Duration = Duration::from_millis(500);
-/// Time that each earlier member in the order gets for its restart, before it is skipped.
+/// Members restart one at a time. A member that has not finished its restart after this time is skipped.
 const TURN_WITHIN: Duration = Duration::from_secs(20);
 
 impl Keeper {
@@ -50,7 +50,7 @@ impl Keeper {
             () = ask_new(&self.site, self.new.open.as_ref(), switch.as_ref()) => true,
         };
         let Some(switch) = switch.filter(|_| has_switched) else {
-            // If the cluster has switched without this controller, serve nothing. The next read of the record stops it.
+            // If the cluster has switched without this controller, serve nothing. The controller stops at its next read of the record.
             if !has_switched {
                 self.store.serve(&mut self.socket)?;
             }
@@ -60,7 +60,7 @@ impl Keeper {
         };
         let was_local = self.site.is_local()?;
         fault::step("fence the old store")?;
-        // Fence before recording the switch, because after that no start opens the old store again.
+        // Block writes to the old store before recording the switch, because afterwards no start opens the old store again.
         let is_fenced = fence(&self.store, FENCE_WITHIN).await;
         fault::step("note the switch")?;
         record_switch(&mut self.site, switch)?;
@@ -70,7 +70,7 @@ impl Keeper {
         fault::step("serve the new store")?;
         let board = Board::of(self.store.channel());
         let arrive = async {
-            // Record the arrival before serving clients, so that no backup contains a move in flight.
+            // Set the move's state to `Arrived` before serving clients, so that no backup contains a move in flight.
             until_ok(|| board.advance(id, MoveState::Arrived)).await;
             tracing::info!("moving the datastore: the clients use the new store");
             self.store.serve(&mut self.socket)

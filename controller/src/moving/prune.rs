@@ -52,14 +52,14 @@ impl fmt::Display for Reason {
     }
 }
 
-/// `storage` and `board` are those of the running controller.
+/// Prunes the unused data. `storage` and `board` belong to the running controller.
 pub async fn run(
     paths: &Paths,
     (storage, board): (&Storage, &Board),
     mode: Mode,
     mut report: impl FnMut(Outcome) -> Result<()>,
 ) -> Result<()> {
-    // Read the notes before checking for a move in flight, so that they cannot list the target of a move that begins later.
+    // Read `datastore.moves` before checking for a move in flight, so that it cannot list the target of a move that begins later.
     let Moves { unused, switch, last, .. } = Moves::read(paths)?;
     board.refuse_in_flight().await?;
     ensure!(switch.is_none(), "this controller has not finished its move: see `k0s status`");
@@ -83,11 +83,11 @@ pub async fn run(
         }
     }
 
-    // Several attempts may have used one database.
+    // Handle each store only once, because several attempts to move may have used the same database.
     let mut handled = BTreeSet::new();
     for (id, target) in &unused {
-        let database =
-            move_record::database(&target.datastore(storage, paths)?).context("the target of the move is not a database")?;
+        let database = move_record::database(&target.datastore(storage, paths)?)
+            .context("the target of the move is not a database")?;
         let name = format!("the tables in the {}", database.address);
         let found = match leftover::find(&database, seen.cluster_id, &unused).await {
             Ok(found) => found.filter(|found| handled.insert(found.cluster_id)),

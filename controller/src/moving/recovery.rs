@@ -24,8 +24,8 @@ use crate::operation::move_record::{Board, MoveRecord, MoveState, database};
 
 /// Time for the other controllers to record in the new store a switch that has just happened.
 const ARRIVAL_WITHIN: Duration = Duration::from_secs(5);
-/// If the old store does not answer for this long, a start continues with the new database that `k0s.yaml` names. It still
-/// refuses an unfinished copy there, unless the operator has chosen that copy.
+/// If the old store does not answer for this long, a start continues with the new database that `k0s.yaml` names. The start still
+/// refuses an unfinished copy in that database, unless the operator has chosen to use the copy.
 const OLD_STORE_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +44,8 @@ pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
         let is_target_local = site.is_local()?;
         let configured = std::mem::replace(&mut site.spec.storage, old);
         answer = ask(site, etcd, &switch, (!is_target_local).then_some(OLD_STORE_WITHIN)).await?;
-        // A start can convert between raft and SQLite by itself. For any other pair, fail and keep the saved switch, so that
-        // every later start fails in the same way.
+        // A start can convert between raft and SQLite by itself. For any other pair of storages, fail and keep the saved switch,
+        // so that every later start fails in the same way.
         if answer == Answer::Stayed && !(is_target_local && site.is_local()?) {
             bail!(
                 "k0s.yaml names the target of a move that ended before its switch, so this controller's data is still in {}: configure \
@@ -95,7 +95,8 @@ async fn ask(
     }
     let reason = format!("{} has restarted during the move", site.name());
     let was_local = site.is_local()?;
-    // Open a local store now. A server may be gone for good, so it is opened below, while the new store is being asked.
+    // Open a local old store now. An old store on a server may be gone permanently, so it is opened below, concurrently with the
+    // question to the new store.
     if was_local {
         old = Some(site.open(None, SqlHealth::default(), etcd).await?);
     }
@@ -148,8 +149,9 @@ async fn ask(
     Ok(answer)
 }
 
-/// Follows a move in which this controller took no part. `old` is the store on the server that the cluster has left, and `record`
-/// is from there. Returns false unless the target is a database that the cluster now uses. A raft group must be joined instead.
+/// Changes to the new store of a move in which this controller took no part. `old` is the store on the server that the cluster
+/// has left, and `record` was read from it. Returns false unless the target is a database that the cluster now uses. If the target
+/// is a raft group, the controller must join that group instead.
 pub async fn follow_late(site: &mut Site, old: &mut Store, record: &MoveRecord) -> Result<bool> {
     let target = record.secrets(&site.paths)?.target;
     let Some(database) = database(&target.datastore(&site.spec.storage, &site.paths)?) else {
@@ -158,7 +160,7 @@ pub async fn follow_late(site: &mut Site, old: &mut Store, record: &MoveRecord) 
     let Some(found) = MoveRecord::in_database(&database).await? else { return Ok(false) };
     let Some(cluster_id) = leftover::cluster_id(&database).await? else { return Ok(false) };
     let switch = site.switch(record, &Board::of(old.channel()).read().await?.reports, target, cluster_id)?;
-    // Another cluster may use that database by now, or this one may have left it, too.
+    // By now another cluster may use the target database, or this cluster may have moved away from it, too.
     let is_in_use = found.secrets(&site.paths).is_ok() && found.state != MoveState::Switched;
     if !(is_in_use && decide::new_store_shows_switch(&found, &switch)) {
         return Ok(false);

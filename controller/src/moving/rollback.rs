@@ -172,7 +172,7 @@ async fn stage(old: OldData, rollback: &Rollback, paths: &Paths) -> Result<u64> 
         Ok(own.identity().cluster_id)
     })
     .await?;
-    // This note makes the first start ignore the stored records of operations, as it does after a restore.
+    // This file makes the first start ignore the stored records of long operations, as it does after a restore.
     let note = serde_json::to_vec(&Restored { revision: rollback.first_revision, ..Restored::default() })?;
     host_files::replace(&staged.database_dir().join(new_life::NOTE), &note, Access::new(0o600))?;
     Ok(cluster_id)
@@ -201,7 +201,8 @@ async fn replace_record(store: &Store, record: &MoveRecord) -> Result<()> {
     Ok(())
 }
 
-/// At the first start after a rollback to a database, drops the old tables there. The start then refills it from the SQLite copy.
+/// At the first start after a rollback to a database, drops the old tables in that database. The start then fills the database
+/// again from the SQLite copy.
 pub(super) async fn make_room(site: &Site) -> Result<()> {
     let moves = Moves::read(&site.paths)?;
     let (Some(rollback), Some(database)) = (moves.current_rollback(), database(&site.datastore()?)) else {

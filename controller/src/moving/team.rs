@@ -1,4 +1,5 @@
-//! The controllers of one move. Each writes its report and reads those of the others, which also shows that they are alive.
+//! The controllers of one move. Each controller writes its own report and reads the reports of the others, which also show that
+//! those controllers are alive.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,7 +16,7 @@ use crate::operation::turns;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 const READ_EVERY: Duration = Duration::from_millis(100);
-/// The interval between two reads while the clients wait for the switch, or are about to.
+/// The interval between two reads of the reports while the clients wait for the switch, and shortly before that.
 const READ_URGENTLY_EVERY: Duration = Duration::from_millis(10);
 
 type Reports = BTreeMap<String, Report>;
@@ -111,7 +112,7 @@ impl Team<'_> {
             .collect()
     }
 
-    /// Logs a warning, and passes it on to the command.
+    /// Logs a warning, and passes it on to `k0s datastore move`.
     pub fn warn(&self, warning: String) {
         tracing::warn!("moving the datastore: {warning}");
         self.own.send_modify(|own| own.warnings.push(warning));

@@ -23,7 +23,7 @@ use crate::os::blocking::blocking;
 
 /// A generous time limit, which only a failing test reaches.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(120);
-/// The name of a second controller, whose part the test plays.
+/// The name of a second controller, which the test simulates.
 const OTHER: &str = "other";
 const ETCD: &str = "the etcd at https://etcd.example:2379";
 
@@ -147,7 +147,7 @@ impl<'a> Controller<'a> {
         let id = self.begin(target, &[OTHER]).await;
         let ended = async {
             loop {
-                // Report for the second controller. The leader makes the copy and then waits, because this step never advances.
+                // Write the second controller's report. The leader makes the copy and then waits, because the reported step never advances.
                 self.board
                     .report(OTHER, &Report { id, step: Step::Routed, ..Report::default() })
                     .await
@@ -237,7 +237,7 @@ async fn neither_prune_nor_a_move_drops_a_database_that_the_cluster_has_converte
     assert_eq!(contents(&database).await, SqlContents::Nothing);
     controller.stop().await;
 
-    // As if the user had emptied the database instead.
+    // Put the notes back, as if the user had emptied the database by hand instead of pruning it.
     Moves::update(&machine.paths, |moves| moves.unused = notes.clone()).unwrap();
     let controller = Controller::start(&machine, &renamed(&database)).await.unwrap();
     let store = contents(&database).await;

@@ -1,4 +1,5 @@
-//! The result of `k0s check` before an upgrade, and the rule that decides which failures count against the new release. Pure.
+//! The result of `k0s check` before an upgrade (the *baseline*), and the rule that decides which failures count against the new
+//! release. Pure.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,13 +19,14 @@ pub struct Baseline {
     pub nodes: Vec<String>,
     /// The machines on which not all probes could run.
     pub silent: Vec<String>,
-    /// The number of the newest release whose kinds of problems all machines have reported. `+k0s.101` does not write it.
+    /// Every machine has reported at least the kinds of problems that the k0s release with this number can detect.
+    /// `+k0s.101` does not write this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detects: Option<u32>,
 }
 
-/// True if the failure `now` counts against the new release. If its machine has no baseline, only a vital failure counts.
-/// A failure that the check before the upgrade could not have found never counts.
+/// True if the failure `now` counts against the new release. If its machine has no baseline, the failure counts only if
+/// `is_vital` says so. A failure never counts if the check before the upgrade could not have found it.
 pub fn counts(baseline: Option<&Baseline>, now: &Failed) -> bool {
     let detects = baseline.and_then(|baseline| baseline.detects);
     if now.detected_by > detects.map_or(DetectedBy::All, DetectedBy::Since) {
@@ -55,12 +57,13 @@ fn is_between_nodes(failed: &Failed) -> bool {
 fn explains(before: &Failed, now: &Failed) -> bool {
     let is_alike = (before.probe, &before.part) == (now.probe, &now.part);
     match before.probe {
-        // A failed probe also excuses the probes that depend on it, because those did not run.
+        // If a probe failed before the upgrade, the probes that depend on it did not run. So their failures do not count either.
         Probe::Write => is_alike || !is_vital(now),
         Probe::Pod | Probe::Api if now.concerns(&before.subject) => true,
         // The node need not match exactly: a drain moves pods, and each check pairs the nodes differently.
         Probe::SystemPods => is_alike,
-        // Problems such as those of the backups belong to the controller that has a lease, and a restart moves the lease.
+        // Ignore the machine here. Some problems, such as failed backups, are reported by the controller that holds a lease, and
+        // a restart moves that lease to another controller.
         Probe::Status if now.detected_by != DetectedBy::All => is_alike,
         Probe::PodToPod if is_between_nodes(now) => {
             is_alike && before.subject.split(" to ").any(|node| now.concerns(node))

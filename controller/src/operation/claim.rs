@@ -1,4 +1,5 @@
-//! Announces an operation that is about to begin. The claim lasts while it reads the other records and writes its own.
+//! Announces an operation that is about to begin. The announcement (*claim*) lasts while the operation reads the records of the
+//! other operations and writes its own record.
 //!
 //! A claim is a Lease in `kube-system`, so it works on every storage. Invariant: of two operations, the one with the later claim
 //! sees the earlier claim or the record that followed it, and yields. Claims are ordered by their writes, not by any clock.
@@ -30,7 +31,7 @@ const CLAIM: &str = "k0s.k0sproject.io/operation";
 struct Content {
     operation: Operation,
     controller: IpAddr,
-    /// The claim's first resource version. A renewal changes the resource version, so it stores the first one here.
+    /// The claim's first resource version. A renewal changes the Lease's resource version, so it saves the first version here.
     #[serde(default)]
     order: Option<u64>,
 }

@@ -32,12 +32,13 @@ pub enum Operation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     Allowed,
-    /// Both may be in flight, but their controllers restart one at a time.
+    /// Both operations may be in flight together, but controllers restart one at a time.
     InTurn,
     Refused,
 }
 
-/// Says whether the operation of a row may begin while that of a column is in flight. Both are in the order of [`Operation`].
+/// Says whether the operation of a row may begin while the operation of a column is in flight. Rows and columns are in the order
+/// of [`Operation`].
 #[rustfmt::skip]
 const TABLE: [[Rule; 9]; 9] = {
     use Rule::{Allowed as YES, InTurn as TURN, Refused as NO};
@@ -110,7 +111,7 @@ impl Operation {
         TABLE[self as usize][running as usize]
     }
 
-    /// The indefinite article and the name.
+    /// The operation's indefinite article and name, for messages.
     fn words(self) -> (&'static str, &'static str) {
         match self {
             Operation::Upgrade => ("an", "upgrade of a controller"),

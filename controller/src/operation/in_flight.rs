@@ -1,6 +1,7 @@
 //! Recognises the operations in flight by their records, and says how each one is finished or cancelled. Pure.
 //!
-//! Invariant: this module needs only records that `+k0s.101` also writes, so it sees operations begun without the gate.
+//! Invariant: this module needs only records that `+k0s.101` also writes. So it also sees operations that this earlier release has
+//! begun without asking the `gate`.
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +25,7 @@ use crate::kubernetes::reconcile::leadership::NAMESPACE;
 use crate::kubernetes::resources::control_node::ControlNode;
 use crate::kubernetes::resources::plan::{self, Plan, TargetState};
 
-/// A controller that is silent for this long during its trial is considered dead, and no longer blocks other operations.
+/// A controller that is silent for this long during an upgrade trial is considered dead, and no longer blocks other operations.
 const TRIAL_SILENT_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The records that could be read. A record that does not exist has its default value.
@@ -113,7 +114,7 @@ impl Records {
     /// Recognises a rollback of the cluster by the ControlNodes alone. The controllers roll back after the workers.
     fn cluster_rollback(&self, plan: Option<&InFlight>) -> Option<InFlight> {
         let has_upgrade = |node: &&ControlNode| {
-            // An earlier release does not update the annotation, so ignore it unless it names the release that runs.
+            // An earlier release does not update the annotation, so ignore the annotation unless it names the machine's running release.
             let told =
                 MachineRelease::of(&node.metadata).0.filter(|told| told.runs == node.status.k0s_version);
             told.is_some_and(|told| self.rollout.covers(&told.upgrade))
@@ -152,7 +153,7 @@ impl Records {
         })
     }
 
-    /// The trials of other controllers. A controller gives up its lease while it restarts, so leases without a holder count too.
+    /// The upgrade trials of other controllers. A controller gives up its lease while it restarts, so leases without a holder count too.
     fn other_trials(&self) -> impl Iterator<Item = InFlight> {
         self.leases.iter().filter_map(|lease| {
             lease.annotations().get(ON_TRIAL).filter(|value| *value == "true")?;
@@ -184,7 +185,9 @@ impl Records {
         Some(InFlight {
             operation: Operation::Join,
             progress: format!("the member at {host} has not caught up yet"),
-            remedy: format!("wait for it to catch up, or cancel the join with `k0s etcd leave --peer-address {host}`"),
+            remedy: format!(
+                "wait for it to catch up, or cancel the join with `k0s etcd leave --peer-address {host}`"
+            ),
             restarts: None,
         })
     }
@@ -201,7 +204,9 @@ pub fn rotation(record: &RotationRecord) -> Option<InFlight> {
             "when `k0s certificate status` shows the phase Waiting, finish it with `k0s certificate drop-old`"
         }
         Phase::Waiting => "finish it with `k0s certificate drop-old`",
-        Phase::Drop => "the rotation finishes by itself, and `k0s certificate drop-old` waits until it has finished",
+        Phase::Drop => {
+            "the rotation finishes by itself, and `k0s certificate drop-old` waits until it has finished"
+        }
     };
     let activity = if record.activity.is_empty() { record.phase.meaning() } else { &record.activity };
     Some(InFlight {

@@ -41,7 +41,7 @@ pub struct MoveRecord {
     pub state: MoveState,
     /// Cluster id of the old store.
     pub from: u64,
-    /// The name of the target, for messages.
+    /// The name of the target storage, for messages.
     pub to: String,
     /// The controller that copies the data.
     pub leader: String,
@@ -93,7 +93,7 @@ pub struct Report {
     pub progress: Option<(String, u64, u64)>,
     /// Set by the leader: the controller that joins the new raft group next.
     pub invited: Option<(String, Place)>,
-    /// Set by the leader: the target database may hold a copy of the data, which remains if the move fails.
+    /// Set by the leader: true if the target database may hold a copy of the data. That copy remains if the move fails.
     #[serde(default)]
     pub leaves_copy: bool,
     /// The hash of the member's data when the move began. `+k0s.101` reports neither this field nor the following ones.
@@ -207,7 +207,7 @@ impl Board {
         }
     }
 
-    /// Returns false if the record has changed since it was seen, or if one of `others` has changed.
+    /// Writes the record. Returns false instead if the stored record has changed since `seen`, or if one of `others` has changed.
     pub async fn replace(&self, seen: &Seen, record: &MoveRecord, others: &[Unchanged]) -> Result<bool> {
         let stored = Record::in_datastore(self.client.clone(), KEY);
         Ok(answer(stored.replace(seen.version, record, others)).await??)
@@ -251,7 +251,8 @@ impl Board {
         Ok(())
     }
 
-    /// Stops waiting for the machine at `address` to follow the last switch. Returns its name if the move was waiting for it.
+    /// Stops waiting for the machine at `address` to change to the new store of the last move. Returns the machine's name if the
+    /// move was waiting for it.
     pub async fn forget(&self, address: &str) -> Result<Option<String>> {
         let Seen { record, reports, .. } = self.read().await?;
         let has_switched = record.is_some_and(|record| record.state == MoveState::Arrived);

@@ -1,4 +1,5 @@
-//! Takes an operation through the gate: writes its claim, reads the other operations' records, and lets it write its own.
+//! Lets a long operation begin if the `gate` allows it. This module announces the operation with a claim, reads the other
+//! operations' records, and then lets the operation write its own record.
 //!
 //! Invariant: of two conflicting operations that begin at the same instant, the one with the later claim is refused. The commands
 //! of `+k0s.101` write no claim, so a record in the datastore is also written only if the other records there are unchanged.
@@ -74,11 +75,13 @@ async fn write_claim(surveyor: &Surveyor, operation: Operation) -> Result<Claim,
     let written =
         timeout(WRITE_WITHIN, Claim::write(surveyor.client()?, operation, surveyor.address())).await;
     let written = written.map_err(|_| "the Kubernetes API does not answer".to_owned())?;
-    written.map_err(|error| format!("the operation's lease cannot be written to the Kubernetes API: {}", api::reason(&error)))
+    written.map_err(|error| {
+        format!("the operation's lease cannot be written to the Kubernetes API: {}", api::reason(&error))
+    })
 }
 
-/// Waits for conflicting earlier claims to end, and decides then. A claim ends soon, when its operation is refused or has written
-/// its record, and only then is it known whether that operation runs.
+/// Waits until the earlier claims of conflicting operations have ended, and then decides. A claim ends soon: when its operation
+/// is refused, or has written its record. Only then is it known whether that operation runs.
 async fn decide_after_earlier_claims(
     surveyor: &Surveyor,
     wanted: Wanted,
@@ -113,7 +116,7 @@ fn decide(wanted: Wanted, Survey { running, unread, unchanged, .. }: Survey) -> 
     }
 }
 
-/// True for operations that concern only one machine or save the data. They must also work in a cluster that does not answer.
+/// True for operations that concern only one machine or that save the data. They must also work if the cluster does not answer.
 fn may_be_the_repair(operation: Operation) -> bool {
     match operation {
         Operation::Upgrade | Operation::Rollback | Operation::Export | Operation::Join | Operation::Leave => {

@@ -40,7 +40,8 @@ pub struct Failed {
     /// Distinguishes several failures of one subject. It names a workload, or the subject of a problem that a machine reports.
     pub part: String,
     pub cause: String,
-    /// Only the machine that has run the check needs this, to decide whether the failure counts against a new release.
+    /// The releases that would have found this failure. Only the machine that has run the check needs this field, to decide
+    /// whether the failure counts against a new release.
     #[serde(skip)]
     pub detected_by: DetectedBy,
 }

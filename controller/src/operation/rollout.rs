@@ -19,7 +19,7 @@ pub const NAME: &str = "k0s-upgrade";
 pub const SYSTEM: &str = "kube-system";
 /// The record's key in the ConfigMap.
 pub const KEY: &str = "record";
-/// A ConfigMap holds 1 MiB. The rest is left for the fields that are filled in later.
+/// Size limit of the record when it is created. A ConfigMap holds 1 MiB, and the rest is left for fields that are filled in later.
 const BYTES_MAX: usize = 960 * 1024;
 /// The number of nodes that a baseline keeps if the record has no room for all nodes.
 const SAMPLE_NODES: usize = 500;
@@ -27,7 +27,7 @@ const SAMPLE_NODES: usize = 500;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     Running,
-    /// Each machine that has installed one of the upgrades rolls back, even if it is powered on much later.
+    /// Each machine that has installed one of the record's `upgrades` rolls back, even if it is powered on much later.
     #[serde(rename = "Withdrawn")]
     RollingBack,
     /// The machines keep the releases that they run.
@@ -51,13 +51,13 @@ pub struct Rollout {
     pub baseline: Baseline,
     /// The generations of the add-ons at the time of the baseline.
     pub add_ons: std::collections::BTreeMap<String, i64>,
-    /// True if the Plan was paused when its checks ran. They are then repeated when the Plan resumes.
+    /// True if the Plan was paused when its checks ran. The checks are then repeated when the Plan resumes.
     pub was_paused: bool,
     /// True if the Plan forbids a rollback, so that upgraded machines keep the new release.
     pub keeps: bool,
     /// The reason why the upgrade is being rolled back, or why it has ended half way.
     pub reason: String,
-    /// The nodes of controllers whose ControlNodes a restore has removed. The Plan may have left them cordoned.
+    /// The nodes of the controllers whose ControlNode objects were removed by a restore. The Plan may have left these nodes cordoned.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub to_uncordon: Vec<String>,
     /// `None` if the ConfigMap does not exist.
@@ -80,8 +80,9 @@ impl Rollout {
         Rollout { resource_version: metadata.resource_version, ..record.unwrap_or_default() }
     }
 
-    /// Shortens the baseline until the record fits into a ConfigMap. No trial compares the causes of earlier failures, and the
-    /// nodes only say where the controllers' trials and the check of the add-ons may run their pods.
+    /// Shortens the baseline (the result of `k0s check` before the upgrade) until the record fits into a ConfigMap. The causes of
+    /// its failures can be dropped, because no trial compares them. Its list of nodes can be cut, because the list only says where
+    /// the controllers' trials and the check of the add-ons may run their pods.
     pub fn fitted(mut self) -> Rollout {
         let is_too_large = |rollout: &Rollout| serde_json::json!(rollout).to_string().len() > BYTES_MAX;
         if is_too_large(&self) {
@@ -108,7 +109,8 @@ impl Rollout {
         }
     }
 
-    /// The record for a new Plan. If that Plan replaces one that was still running, it takes over the upgrades done so far.
+    /// Returns the record for a new Plan. If the new Plan replaces a Plan that was still running, the record keeps the upgrades
+    /// that were done so far.
     pub fn continued_by(&self, attempt: &str, upgrade: String) -> Rollout {
         let mut next = match self.stage {
             Stage::Running => self.clone(),

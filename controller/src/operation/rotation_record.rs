@@ -31,7 +31,7 @@ use crate::pki::succession::{Key, Successor, fingerprint};
 
 pub const SUBJECT: &str = "rotation of keys";
 const FORMAT: &[u8] = b"k0s-rotation-1:";
-/// The file in `pki` that holds the last record with new keys that this controller has applied.
+/// A file in `pki`. It holds the last rotation record that this controller has applied, if that rotation had new keys.
 const APPLIED: &str = "rotation.last";
 /// If this environment variable is `1`, the controller runs even with a key that the cluster has dropped.
 const ACCEPT: &str = "K0S_ACCEPT_DROPPED_KEYS";
@@ -55,13 +55,13 @@ pub struct RotationRecord {
     pub phase: Phase,
     /// Fingerprints of the new keys. Empty if only leaf certificates are replaced.
     pub keys: BTreeMap<Key, String>,
-    /// Fingerprints of the keys that are being replaced. The drop moves them to `dropped`, which has all keys ever dropped.
+    /// Fingerprints of the keys that are being replaced. The phase `Drop` moves them to `dropped`, which has all keys ever removed.
     old: BTreeSet<String>,
     dropped: BTreeSet<String>,
-    /// The cancelled rotations, which drop their new keys instead of the old ones. All of them are listed, because a controller
-    /// may have been powered off since any of them.
+    /// The cancelled rotations, which remove their new keys instead of the old ones. All cancelled rotations are listed, because a
+    /// controller may have been powered off since any of them.
     cancelled: Vec<Id>,
-    /// The new keys and certificates in hex, encrypted with the old `ca.key` and `sa.key`. The drop clears this field.
+    /// The new keys and certificates in hex, encrypted with the old `ca.key` and `sa.key`. The phase `Drop` clears this field.
     sealed: String,
     /// The stage that each controller has reached, by the name of its lease.
     pub reached: BTreeMap<String, Stage>,
@@ -73,7 +73,7 @@ pub struct RotationRecord {
     /// The time at which the phase `Renew` began. Pods that were created earlier have started with the old keys.
     pub issued_at: i64,
     /// True while the leader replaces the system pods because the CA was renewed or replaced without a rotation. `issued_at` is 0
-    /// until new pods get that CA.
+    /// until newly created pods receive the changed CA.
     pub has_outdated_pods: bool,
     /// True until a scheduled backup contains the current keys.
     pub lacks_archive: bool,
@@ -172,7 +172,7 @@ impl RotationRecord {
         self.reached.get(controller) >= Some(&stage)
     }
 
-    /// The text with which nodes report this stage. `None` if they have nothing to do in it.
+    /// The text with which a node reports that it has completed this stage. `None` if nodes have nothing to do in the stage.
     pub fn step_of_nodes(&self, stage: Stage) -> Option<String> {
         let has_work = self.replaces(Key::Cluster)
             || stage == Stage::Issue && (self.concerns_pods() || self.keys.is_empty());
@@ -207,7 +207,8 @@ impl RotationRecord {
             Some(earlier) if earlier.id.number < self.id.number => {
                 earlier.advance(dir, Stage::Drop).map_err(failed)?
             }
-            // The datastore was reset to a time before the journal's rotation. Both the old and the new keys stay trusted.
+            // The datastore was set back to a time before the rotation in this controller's journal. Both the old and the new keys
+            // stay trusted.
             Some(_) => Journal::remove(dir).map_err(failed)?,
             None => {}
         }
@@ -224,8 +225,8 @@ impl RotationRecord {
             .map_err(failed)
     }
 
-    /// Fails if `dir` still uses a dropped key, because this controller has missed a whole rotation. Its API server would
-    /// accept credentials that the old key has signed.
+    /// Fails if `dir` still uses a key that the cluster has dropped, which means that this controller has missed a whole rotation.
+    /// Its API server would accept credentials that the old key has signed.
     pub fn check_dropped(&self, dir: &Path) -> io::Result<()> {
         if self.dropped.is_empty() || std::env::var_os(ACCEPT).is_some_and(|value| value == "1") {
             return Ok(());

@@ -47,7 +47,7 @@ pub struct Survey {
     pub running: Vec<InFlight>,
     /// The operations that have only a claim so far.
     pub beginning: Vec<InFlight>,
-    /// The first reason why a record could not be read.
+    /// The error of the first record that could not be read.
     pub unread: Option<String>,
     /// The revisions at which the records in the datastore were read.
     pub(super) unchanged: Vec<Unchanged>,
@@ -73,8 +73,8 @@ impl Surveyor {
     /// Like `read`, but considers only the claims that were written before the claim with the order `own`.
     pub(super) async fn read_before(&self, own: Option<u64>, limit: Duration) -> Survey {
         let client = self.client();
-        // Read the claims first, because a claim is deleted only after its record was written. They get half of the time, so
-        // that an API server that does not answer leaves time to read the records in the datastore.
+        // Read the claims first, because a claim is deleted only after its operation's record was written. Reading them may take
+        // only half of the time limit. If the API server does not answer, the rest is left for the records in the datastore.
         let begun = Instant::now();
         let claims = answer(begun + limit / 2, API, async {
             claim::list(&Api::namespaced(client.clone()?, SYSTEM)).await.map_err(|error| api::reason(&error))
@@ -153,7 +153,8 @@ async fn answer<T, E: Display>(
     }
 }
 
-/// Reads the Plan, then the rollout, then the machines. The order matters: each begins the work that the following one records.
+/// Reads the Plan, then the rollout (the ConfigMap `k0s-upgrade`), then the machines. The order matters: each of them begins the
+/// work that the next one records.
 async fn in_api(client: &Client) -> kube::Result<Records> {
     let plan = api::optional(Plan::api(client).get(plan::NAME).await)?;
     let rollout = Rollout::read(client).await?;

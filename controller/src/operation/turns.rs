@@ -21,7 +21,7 @@ pub struct Controller<N> {
     pub name: N,
     pub progress: Progress,
     pub rank: Rank,
-    /// Set if this controller is unhealthy: the reason why it could not serve while another controller restarts.
+    /// Set if this controller is unhealthy. It says why this controller would not be able to serve while another one restarts.
     pub fault: Option<String>,
 }
 
@@ -60,7 +60,7 @@ pub fn next<N>(controllers: impl IntoIterator<Item = Controller<N>>) -> Turn<N> 
         return Turn::Taken(all.remove(at).name);
     }
     let Some(at) = first(Progress::Waiting) else { return Turn::Finished };
-    // A fault of the controller that is due does not block its restart, because the restart may fix the fault.
+    // A fault of the controller that restarts next does not block that restart, because the restart may fix the fault.
     let due = all.remove(at);
     all.into_iter().find_map(|other| other.fault).map_or(Turn::Next(due.name), Turn::Blocked)
 }

@@ -99,7 +99,7 @@ impl Accounts {
                 "system users not found: {names}; their components run as root \
                  (to change that: useradd --system --user-group --shell /usr/sbin/nologin NAME)"
             );
-            // A machine on which `k0s install` has not run has none of the users, and nothing is wrong with it.
+            // A machine on which `k0s install` has not run has none of these users. That is normal.
             match self.users.is_empty() {
                 true => tracing::info!("{message}"),
                 false => tracing::warn!("{message}"),

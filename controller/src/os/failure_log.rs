@@ -1,6 +1,7 @@
 //! Logs the failures of a retry loop, without writing a warning for every attempt.
 //!
-//! `k0s status` shows a warning when the failures continue for minutes. Use `kubernetes::reconcile` where it must show them sooner.
+//! `k0s status` shows a warning when the failures continue for minutes. Use `kubernetes::reconcile` instead if the status must
+//! show failures sooner.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};

@@ -124,7 +124,8 @@ fn create_keys(dir: &Path, request: &Request, now: OffsetDateTime) -> Result<(),
     Ok(())
 }
 
-/// A machine without a clock battery starts in 1970. A CA from then would have expired as soon as the clock is set.
+/// Checks that the clock is set. A machine without a clock battery starts in 1970, and a CA that is created with that date would
+/// be expired as soon as the clock is corrected.
 fn check_clock(now: OffsetDateTime) -> Result<(), PkiError> {
     if now < release::MADE_AFTER {
         return Err(PkiError::ClockBehind { now });
@@ -181,7 +182,7 @@ fn complete_service_account(dir: &Path, accounts: &Accounts) -> Result<(), PkiEr
     let public_path = dir.join(SERVICE_ACCOUNT_PUBLIC_KEY);
     let access = Access::owned_by(CERTIFICATE_MODE, owner);
     match read(&public_path)? {
-        // Keep a file that has the current key. It may also hold older keys, whose tokens must stay valid.
+        // Keep the file if it has the current public key. It may also hold older keys, whose tokens must stay valid.
         Some(found) if without_blanks(&found).contains(&without_blanks(&public)) => {
             files::set_access(&public_path, access)?;
         }
@@ -238,7 +239,7 @@ pub fn problems(dir: &Path) -> Vec<String> {
 pub fn check_existing(dir: &Path) -> Result<(), PkiError> {
     let files = PairFiles::new(dir, CLUSTER_CA.name);
     match (read(&files.certificate)?, read(&files.key)?) {
-        // k0s repairs such a CA when it starts.
+        // Accept a CA that k0s created while the clock was ahead, because k0s repairs it at the start.
         _ if super::renewal::has_premature(dir, OffsetDateTime::now_utc()) => Ok(()),
         (Some(certificate), Some(key)) => {
             Authority::load(CertifiedKey { certificate, key }, OffsetDateTime::now_utc())

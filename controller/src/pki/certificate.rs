@@ -132,7 +132,7 @@ pub(crate) enum Origin {
     K0s,
     /// The user's own self-signed CA. k0s issues it again only on request.
     User,
-    /// An intermediate CA, or a CA with name constraints, which a new certificate from k0s would lack.
+    /// An intermediate CA, or a CA with name constraints. If k0s issued it again, the new certificate would lack those properties.
     Restricted,
 }
 
@@ -190,7 +190,7 @@ fn like(other: &X509Certificate<'_>, validity: Validity) -> Result<CertificatePa
 }
 
 impl Authority {
-    /// Makes a self-signed CA with this key, whose text is kept as it is.
+    /// Makes a self-signed CA for this key. The key's PEM text is kept unchanged.
     pub fn create(
         common_name: &str,
         key_pem: String,

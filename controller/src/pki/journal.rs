@@ -6,8 +6,8 @@
 //! | issue | new, old | new |
 //! | drop | new | new |
 //!
-//! Invariant: the journal is written first, and every start writes the files from it again. So a certificate and its key change
-//! together, although they are two files.
+//! Invariant: the journal is written first, and every start writes the key files from the journal again. So a certificate and its
+//! key change together, although they are two files.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,7 +21,7 @@ use super::{CERTIFICATE_MODE, SECRET_MODE, read};
 use crate::os::fault;
 
 pub const FILE: &str = "rotation.json";
-/// The file with the cluster's dropped CAs. A controller needs them to recognise an old join token of its own cluster.
+/// The file with the CAs that rotations have removed. A controller needs them to recognise an old join token of its own cluster.
 pub const FORMER: &str = "ca.former";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -145,7 +145,8 @@ impl Journal {
         fs::remove_file(dir.join(FILE)).map_err(FileError::on("remove", &dir.join(FILE)))
     }
 
-    /// The bridge certificates to append to each certificate that this CA signs. Empty outside of the stage `Issue`.
+    /// The bridge certificates, which link the new CA to the old CA. They are appended to each certificate that the new CA signs.
+    /// Empty outside of the stage `Issue`.
     pub fn bridge(&self, kind: Key) -> &str {
         self.changes.get(&kind).filter(|_| self.stage == Stage::Issue).map_or("", |change| &change.new.bridge)
     }

@@ -148,7 +148,8 @@ pub struct Issued {
 }
 
 impl Issued {
-    /// Returns true if a third of their life or less is left, or if the clock was set back to before they are valid.
+    /// Returns true if the certificates have a third of their lifetime or less left, or if the clock was set back to a time before
+    /// they become valid.
     pub fn are_due(&self, now: OffsetDateTime) -> bool {
         now < self.at - BACKDATED || now >= self.at + self.lifetime / 3 * 2
     }
@@ -176,12 +177,15 @@ pub fn issue(
         write((leaf, key), dir, signers, request, now)
     };
     match needed(request).try_for_each(renew) {
-        // The API must start on a full disk, so that objects can be deleted.
+        // Keep the old certificates, because the API server must start on a full disk, so that objects can be deleted.
         Err(PkiError::File(error))
             if error.source.kind() == io::ErrorKind::StorageFull
                 && needed(request).all(|leaf| PairFiles::new(dir, leaf.name).certificate.exists()) =>
         {
-            tracing::warn!("the disk is full, so the certificates of the last start stay in use: {error}: {}", error.source);
+            tracing::warn!(
+                "the disk is full, so the certificates of the last start stay in use: {error}: {}",
+                error.source
+            );
             Ok(Issued { at: now, lifetime: lifetime.min(KEPT_FOR) })
         }
         written => written.map(|()| Issued { at: now, lifetime }),

@@ -22,7 +22,7 @@ pub fn request(etcd: &Etcd) -> PeerRequest {
     }
 }
 
-/// The members' CA that this controller has, or else a new one. Writes nothing.
+/// Returns this controller's CA for datastore members, or a new CA if it has none. Writes nothing.
 pub fn authority(dir: &Path, etcd: &Etcd) -> Result<Authority, PkiError> {
     let files = PairFiles::new(dir, CA);
     let now = OffsetDateTime::now_utc();
@@ -34,7 +34,7 @@ pub fn authority(dir: &Path, etcd: &Etcd) -> Result<Authority, PkiError> {
     }
 }
 
-/// A certificate for the peer address and further names.
+/// Issues a member certificate for the peer address and for the names in `further`.
 pub fn issue(dir: &Path, etcd: &Etcd, further: &[&str]) -> Result<CertifiedKey, PkiError> {
     let PeerRequest { address, leaf_lifetime: lifetime, .. } = request(etcd);
     let names = further.iter().copied().chain([address.as_str()]).map(Name::parse).collect();

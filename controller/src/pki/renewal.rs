@@ -15,7 +15,7 @@ use super::succession::Key;
 use super::{CERTIFICATE_MODE, PkiError, read};
 use crate::config::release::MADE_AFTER;
 
-/// A CA is reported, and can be renewed, this long before it expires.
+/// k0s reports that a CA will expire, and allows its renewal, this long before the expiry.
 pub const ENDS_SOON: Duration = Duration::from_secs(180 * 24 * 3600);
 pub const CAS: [Key; 3] = [Key::Cluster, Key::FrontProxy, Key::Datastore];
 const END_OF_CERTIFICATE: &str = "-----END CERTIFICATE-----";
@@ -46,7 +46,7 @@ impl StoredCa {
         self.origin != Origin::Restricted
     }
 
-    /// The end of the CA after a renewal, which adds whole lifetimes. It is the present end if no renewal is due.
+    /// The CA's expiry time after a renewal, which adds a multiple of `lifetime`. It is the present expiry time if no renewal is due.
     pub fn next_end(&self, lifetime: Duration, now: OffsetDateTime) -> OffsetDateTime {
         let missing = now + ENDS_SOON.min(lifetime / 2) - self.validity.end;
         let lifetimes = (missing / lifetime).ceil().max(0.0);
@@ -64,7 +64,7 @@ impl StoredCa {
         let old = text.split_inclusive(END_OF_CERTIFICATE).next().ok_or(CertificateError::NotACertificate)?;
         let new = certificate::with_validity(&self.pem, validity)?;
         let new = new.trim_end();
-        // During a rotation, every start writes the file from the journal.
+        // Update the journal too, because during a rotation every start writes the CA's file from the journal.
         Journal::replace_certificate(dir, self.kind, old, new)?;
         let text = text.replacen(old, new, 1);
         Ok(files::replace(&dir.join(self.kind.files().0), text.as_bytes(), Access::new(CERTIFICATE_MODE))?)
@@ -72,16 +72,17 @@ impl StoredCa {
 }
 
 fn premature(dir: &Path, now: OffsetDateTime) -> impl Iterator<Item = StoredCa> {
-    // The start reports a CA that cannot be read.
+    // Skip a CA that cannot be read, because a later step of the start reports it.
     CAS.into_iter().filter_map(|kind| StoredCa::read(dir, kind).ok()?).filter(move |ca| ca.is_premature(now))
 }
 
-/// True if `backdate` has something to do.
+/// True if k0s has created a CA that is not valid yet, which `backdate` would repair.
 pub fn has_premature(dir: &Path, now: OffsetDateTime) -> bool {
     premature(dir, now).next().is_some()
 }
 
-/// Makes the CAs valid that k0s created while the clock was ahead. This does no harm if the clock is behind now instead.
+/// Repairs each CA that k0s created while the clock was ahead, by moving the start of its validity back. This does no harm if
+/// the clock was right then and is behind now.
 pub fn backdate(dir: &Path, now: OffsetDateTime) -> Result<(), PkiError> {
     for ca in premature(dir, now) {
         ca.renew(dir, Validity { start: MADE_AFTER, ..ca.validity })?;

@@ -18,7 +18,7 @@ pub struct Seal {
 }
 
 impl Seal {
-    /// The secret is the HMAC of `format` under the private keys in these files.
+    /// Derives the encryption key as the HMAC of `format`, with the private keys in `files` as the HMAC key.
     pub fn derived(format: &'static [u8], files: &[PathBuf]) -> io::Result<Seal> {
         let mut keys = Vec::new();
         for file in files {

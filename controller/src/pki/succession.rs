@@ -1,7 +1,7 @@
 //! Generates the successor of one of the cluster's four keys, or checks a CA that the user gives. Uses no files and no clock.
 //!
-//! A client that still trusts only the old CA accepts the new one through a *bridge*: a certificate that links the new CA to the
-//! old one, and that servers send after their own certificate.
+//! A client that still trusts only the old CA accepts the new CA through a *bridge*. That is a certificate which links the new CA
+//! to the old CA. Servers send it after their own certificate.
 
 use std::fmt;
 use std::time::Duration;
@@ -157,8 +157,8 @@ impl Successor {
         Ok(Successor { public, key: pair.serialize_pem(), bridge: String::new() })
     }
 
-    /// Checks a CA that the user gives. Its chain may be in any order. The chain is kept only for the cluster's CA. For the other
-    /// CAs, it would let any certificate from the same root act as a datastore member or a front proxy.
+    /// Checks a CA that the user gives. Its chain may be in any order. The chain is kept only for the cluster's CA. With the other
+    /// CAs, a kept chain would let any certificate from the same root act as a datastore member or a front proxy.
     pub fn given(kind: Key, files: &CertifiedKey, now: OffsetDateTime) -> Result<Successor, Unfit> {
         let all = certificates(&files.certificate);
         let key = certificate::read_key(&files.key)?.subject_public_key_info();
@@ -199,7 +199,7 @@ impl Successor {
         Ok(new)
     }
 
-    /// Makes the bridge from the CA that this one replaces.
+    /// Makes the bridge certificate, which links this new CA to the `old` CA that it replaces.
     pub fn follow(
         &mut self,
         old: &Authority,
@@ -240,7 +240,7 @@ fn flaw(ca: &X509Certificate<'_>) -> Option<&'static str> {
         return Some("a negative serial number");
     }
     ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
-        // No constraint is safe, because the names and addresses of machines that join later are not known yet.
+        // Refuse every name constraint, because the names and addresses of machines that join later are not known yet.
         ParsedExtension::NameConstraints(_) => Some("name constraints"),
         ParsedExtension::KeyUsage(usage) => {
             (!usage.key_cert_sign()).then_some("key usages without keyCertSign")

@@ -91,7 +91,7 @@ fn first_start_makes_upstreams_files_and_no_secret_is_readable_by_a_group() {
 fn every_start_renews_the_certificates_and_keeps_keys_and_authorities() {
     let dir = tempfile::tempdir().unwrap();
     complete(dir.path());
-    // A restart in the seventh month. Without a renewal, the certificates would expire in the twelfth.
+    // Restart in the seventh month. Without a renewal, the certificates would expire in the twelfth month.
     let later = now() + 30 * 24 * HOUR * 7;
     let ca = pair(dir.path(), "ca");
     let server = pair(dir.path(), "server");

@@ -38,7 +38,7 @@ pub(crate) fn of_arguments(config: &K0sConfig, plan: &Plan) -> Findings {
     findings
 }
 
-/// Returns a message if both would listen on the same port.
+/// Returns a message if `a` and `b` would listen on the same port.
 pub fn conflict(a: &PortClaim, b: &PortClaim) -> Option<String> {
     let only = |claim: &PortClaim| claim.address.filter(|address| !address.is_unspecified());
     let shares_address = only(a).zip(only(b)).is_none_or(|(a, b)| a == b);
@@ -147,14 +147,14 @@ fn pod_ranges(config: &K0sConfig, args: &[String], findings: &mut Findings) {
         }
         for service in services.iter().filter(|service| service.overlaps(&range)) {
             let overlap = format!("{field}: {range} overlaps the range of services (serviceCIDR), {service}");
-            // With a custom provider this is only a warning, because that pod network may not use the nodes' ranges.
+            // With a custom network provider, the overlap is only a warning, because that provider may not use the nodes' pod ranges.
             match service.prefix() <= range.prefix() && config.spec.network.provider != Provider::Custom {
                 true => findings.errors.push(format!(
                     "{overlap}, so no node gets addresses for pods: choose ranges that do not overlap"
                 )),
-                false => {
-                    findings.warnings.push(format!("{overlap}: nodes get no addresses from the overlapping part"))
-                }
+                false => findings
+                    .warnings
+                    .push(format!("{overlap}: nodes get no addresses from the overlapping part")),
             }
         }
     }

@@ -42,7 +42,7 @@ pub struct Served {
 }
 
 impl Served {
-    /// `None` unless the server is ready.
+    /// Asks an API server for its releases. Returns `None` unless the server is ready.
     pub async fn by(client: &Client) -> Option<Served> {
         let read =
             |path| client.request_text(Request::get(path).body(Vec::new()).expect("the path is valid"));

@@ -29,7 +29,7 @@ pub(super) fn admission_plugins(config: &K0sConfig) -> Vec<&'static str> {
         ("DenyServiceExternalIPs", true),
         // This plugin does not start without its settings, which are in our admission file.
         ("EventRateLimit", !is_given(config, ADMISSION)),
-        // With another pull policy, this plugin would keep all pods from using the images of an air-gap bundle.
+        // If the default pull policy is not `Always`, this plugin would keep all pods from using the images of an air-gap bundle.
         ("AlwaysPullImages", config.spec.images.default_pull_policy == PullPolicy::Always),
     ];
     wanted.into_iter().filter(|(_, fits)| *fits && config.is_hardened()).map(|(name, _)| name).collect()
@@ -38,9 +38,15 @@ pub(super) fn admission_plugins(config: &K0sConfig) -> Vec<&'static str> {
 /// Returns a warning for each of the user's arguments that overrides a part of the hardening.
 pub(super) fn warnings(config: &K0sConfig) -> impl Iterator<Item = String> {
     [
-        (ADMISSION, "sets neither Pod Security nor a rate limit of events: add both to the file that this flag names"),
-        ("encryption-provider-config", "encrypts nothing: if k0s has encrypted Secrets before, \
-            first run `k0s secrets-encrypt disable` without this argument"),
+        (
+            ADMISSION,
+            "sets neither Pod Security nor a rate limit of events: add both to the file that this flag names",
+        ),
+        (
+            "encryption-provider-config",
+            "encrypts nothing: if k0s has encrypted Secrets before, \
+            first run `k0s secrets-encrypt disable` without this argument",
+        ),
     ]
     .into_iter()
     .filter(|(flag, _)| config.is_hardened() && is_given(config, flag))
@@ -96,7 +102,7 @@ fn audit_policy() -> Value {
             {"level": "None", "resources": leases, "verbs": ["get", "list"]},
             {"level": "None", "resources": leases, "userGroups": ["system:nodes"]},
             {"level": "None", "resources": leases, "users": components},
-            // Every node examines its readiness three times a minute.
+            // Do not log the reads with which every node examines its own readiness, three times a minute.
             {"level": "None", "resources": [{"group": "", "resources": ["nodes", "pods", "endpoints"]}], "verbs": ["get", "list"], "userGroups": ["system:nodes"]},
             {"level": "Metadata"},
         ],

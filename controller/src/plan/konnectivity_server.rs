@@ -53,8 +53,8 @@ pub(super) fn process(config: &K0sConfig, facts: &Facts, konnectivity: &Konnecti
     }
 }
 
-/// Returns the only address on which to accept agents, or `None` for all addresses. It cannot be restricted if agents may also
-/// connect through a virtual IP or through `spec.konnectivity.externalAddress`.
+/// Returns the only address on which to accept agents, or `None` for all addresses. The server must listen on all addresses if
+/// agents may also connect through a virtual IP or through `spec.konnectivity.externalAddress`.
 fn agent_address(K0sConfig { spec, .. }: &K0sConfig) -> Option<IpAddr> {
     let has_other = spec.network.keepalived().is_some() || spec.konnectivity.external_address.is_some();
     (spec.api.only_bind_to_address && !has_other).then_some(spec.api.address)
@@ -84,7 +84,7 @@ fn arguments(config: &K0sConfig, facts: &Facts, konnectivity: &Konnectivity) -> 
     set.set("server-count", konnectivity.servers);
     set.set("server-id", &konnectivity.server_id);
     set.set("proxy-strategies", "destHost,defaultRoute,default");
-    // A longer time keeps the process from stopping while connections are open (upstream k0s has the same).
+    // A longer timeout would keep the process from stopping while connections are open. Upstream k0s uses the same value.
     set.set("graceful-shutdown-timeout", "1ns");
     set.set("enable-profiling", false);
     set.set("logtostderr", true);
@@ -93,8 +93,8 @@ fn arguments(config: &K0sConfig, facts: &Facts, konnectivity: &Konnectivity) -> 
     set
 }
 
-/// A probe that gives the socket to kube-apiserver's user, and then asks the server whether it is healthy. Each new server
-/// process creates a new socket that only its own user and group can open.
+/// A probe that makes kube-apiserver's user the owner of the socket, and then asks the server whether it is healthy. Each new
+/// server process creates a new socket that only its own user and group can open.
 struct ReachableServer {
     socket: PathBuf,
     access: Access,

@@ -25,12 +25,12 @@ const ISSUER: &str = "https://kubernetes.default.svc";
 /// Audience of the tokens of konnectivity's agents.
 pub const KONNECTIVITY_AUDIENCE: &str = "system:konnectivity-server";
 
-/// Bounds of the stop time that is derived from the arguments.
+/// Lower and upper bound of the stop timeout that is derived from kube-apiserver's arguments.
 const STOP_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// kube-apiserver's own default of `request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Part of the stop time that is left when the watches have ended.
+/// The grace period for watches is this much shorter than the stop timeout, which leaves time for the rest of the shutdown.
 const STOP_MARGIN: Duration = Duration::from_secs(2);
 
 pub(super) fn process(config: &K0sConfig, facts: &Facts, overridden: &mut Vec<Overridden>) -> Process {
@@ -83,9 +83,9 @@ fn readyz(config: &K0sConfig, facts: &Facts) -> HealthProbe {
     }
 }
 
-/// Returns the SNI arguments that serve the user's certificate to clients that connect by one of its names, and our certificate
-/// to the cluster's own clients, which trust only the cluster's CA. Names that are listed in an argument take precedence over
-/// the names in a certificate.
+/// Returns the SNI arguments for two certificates. Clients that connect by a name in the user's certificate get that certificate.
+/// The cluster's own clients get our certificate, because they trust only the cluster's CA. Names that are listed in an argument
+/// take precedence over the names in a certificate.
 fn certificates_by_name(config: &K0sConfig, facts: &Facts, certificate: &str, key: &str) -> [String; 2] {
     let ClusterSpec { api, network, .. } = &config.spec;
     let mut names =

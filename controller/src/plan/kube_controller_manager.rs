@@ -72,8 +72,8 @@ fn arguments(config: &K0sConfig, facts: &Facts) -> Arguments {
     set.set("controllers", "*,bootstrapsigner,tokencleaner");
     set.set("leader-elect", facts.has_peers);
     set.set("use-service-account-credentials", true);
-    // Before its controllers run, a single client creates a service account and a token for each of them. With the default
-    // burst of 30, that takes seconds.
+    // Before the controllers of kube-controller-manager run, a single client creates a service account and a token for each
+    // of them. With the default burst of 30, that takes seconds.
     set.set("kube-api-burst", 200);
     set.set("terminated-pod-gc-threshold", 12500);
     set.set("profiling", false);
@@ -100,8 +100,8 @@ fn set_node_masks(set: &mut Arguments, spec: &ClusterSpec) {
     }
 }
 
-/// Returns the prefix length of a node's IPv6 range. It is upstream's /117 where that works. A larger pod range gives each node a
-/// /64 if that leaves room for 256 nodes, and otherwise the smallest range that kube-controller-manager allows.
+/// Returns the prefix length of a node's IPv6 range. It is /117, as in upstream k0s, if that works. With a larger pod range, each
+/// node gets a /64 if that leaves room for 256 nodes, and otherwise the smallest range that kube-controller-manager allows.
 fn node_mask_ipv6(prefix: u8) -> u8 {
     let longest = prefix + NODE_BITS_MAX;
     longest.min(if prefix <= 56 { 64 } else { NODE_MASK_IPV6 })

@@ -1,4 +1,4 @@
-//! Asks the programs that k0s will run for their releases. Programs from `--bin-dir` or PATH may be of any release.
+//! Asks each program that k0s will run which release it is. Programs from `--bin-dir` or PATH may be of any release.
 //!
 //! A program that is missing, does not answer or does not match the others causes a warning, and the start continues. The checks
 //! that refuse a start are in `skew`.
@@ -44,7 +44,7 @@ impl Program {
         Some(Program { release: said.trim().strip_prefix("Kubernetes ").and_then(Kubernetes::parse), file })
     }
 
-    /// Warning about a release that k0s does not know.
+    /// Returns a warning if k0s does not know this program's release.
     pub fn doubt(&self) -> Option<String> {
         let file = self.file.display();
         let own = Kubernetes::default();
@@ -61,7 +61,7 @@ impl Program {
         }
     }
 
-    /// Warning about a client of kube-apiserver that Kubernetes' version skew policy does not allow.
+    /// Returns a warning if Kubernetes' version skew policy does not allow this program as a client of kube-apiserver `server`.
     pub fn misfit(&self, name: &str, server: Kubernetes) -> Option<String> {
         let release = self.release?;
         let older_max = if name == KUBELET { 3 } else { 1 };
@@ -106,7 +106,7 @@ pub async fn warnings(paths: &Paths, server: &Program, runs: impl Fn(&str) -> bo
     warnings
 }
 
-/// Warning about a program that `--bin-dir` lacks, and that was found elsewhere.
+/// Returns a warning if the program is missing from `--bin-dir` and was found elsewhere.
 pub fn absence(paths: &Paths, name: &str, found: &Path) -> Option<String> {
     let expected = paths.bin_dir.as_ref()?.join(name);
     (expected != found).then(|| {

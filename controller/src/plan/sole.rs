@@ -2,7 +2,7 @@
 //!
 //! API servers find each other through two datastore keys and a Lease, which each server writes every ten seconds. Those writes
 //! are seven of every eight commits on an idle node, and these settings turn them off. Invariant: every setting of the user is
-//! kept, as is everything that it depends on.
+//! kept, and no feature that such a setting depends on is turned off.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ const GATES_IN: std::ops::RangeInclusive<u32> = 28..=37;
 const DEPENDENTS: [&str; 5] =
     ["StorageVersionAPI", "CoordinatedLeaderElection", "AllAlpha", "AllBeta", "peer-"];
 
-/// The configuration with these settings.
+/// Returns the configuration with the settings for a sole API server added.
 pub fn configured(config: &K0sConfig, disabled: &BTreeSet<Disableable>, kubernetes: Kubernetes) -> K0sConfig {
     let mut sole = config.clone();
     let api = &config.spec.api;
@@ -44,7 +44,8 @@ pub fn configured(config: &K0sConfig, disabled: &BTreeSet<Disableable>, kubernet
     sole
 }
 
-/// Returns the API server's address if k0s, instead of the API server, writes it to the endpoints of the `kubernetes` service.
+/// Returns the API server's address if k0s must write it to the endpoints of the `kubernetes` service. Returns `None` if k0s
+/// does not take over that task from the API server.
 pub fn endpoint(config: &K0sConfig, disabled: &BTreeSet<Disableable>) -> Option<HostPort> {
     let api = &config.spec.api;
     let given = |name: &str| last_value(&api.raw_args, name).or(api.extra_args.get(name).map(String::as_str));
@@ -52,7 +53,7 @@ pub fn endpoint(config: &K0sConfig, disabled: &BTreeSet<Disableable>) -> Option<
         [RECONCILER, "advertise-address", "secure-port"].into_iter().all(|name| given(name).is_none())
             && !disabled.contains(&Disableable("endpoint-reconciler"))
             && reconciled_endpoint(config, disabled).is_none();
-    // Leave an address that cannot be an endpoint to kube-apiserver's own reconciler, which rejects it and says why.
+    // If the address cannot be an endpoint, leave it to kube-apiserver's own reconciler, which rejects it and says why.
     let is_link_local = match api.address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),

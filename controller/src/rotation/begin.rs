@@ -36,7 +36,7 @@ pub struct Request<'a> {
     pub kinds: BTreeSet<Key>,
     /// The user's own CA, for the first of `kinds`.
     pub own_ca: Option<OwnCa>,
-    /// Accept a new CA despite a `Caveat`, for example that clients which know only the old CA lose access.
+    /// Accept a new CA despite a `Caveat`. An example of a caveat is that clients which know only the old CA lose access.
     pub is_forced: bool,
 }
 
@@ -133,7 +133,7 @@ impl Request<'_> {
             return refuse(reason);
         }
         if self.kinds.contains(&Key::ServiceAccount) && !store.needs_api() {
-            // The keyring of Secrets is sealed with this key, so it must open before the key changes.
+            // This key encrypts the keyring of Secrets, so check that the keyring can be decrypted before the key changes.
             KeyringStore::of(self.paths)?.read().await?;
         }
         Ok(())

@@ -39,7 +39,7 @@ struct Source {
 /// One stage of a rotation on this controller.
 pub struct Change {
     pub record: RotationRecord,
-    /// The CAs whose certificates get new keys.
+    /// The CAs whose leaf certificates get new private keys.
     pub new_leaves: BTreeSet<Key>,
 }
 
@@ -81,7 +81,7 @@ impl Certificates {
         let ca = Reporter::new("CA");
         let ca_files = Reporter::new("CA files");
         let certificates = Certificates { source, issued, checked: Instant::now(), renewal, ca, ca_files };
-        // An unsuitable CA can keep the API server from becoming ready, so this cannot wait for the first renewal check.
+        // Check the CA files now, and not at the first renewal check. An unsuitable CA can keep the API server from becoming ready.
         certificates.examine_ca_files();
         Ok(certificates)
     }

@@ -30,7 +30,7 @@ use crate::pki::succession::{Key, certificates, covers};
 const OF_EXTENSIONS: &str = "extension-apiserver-authentication";
 const SUBJECT: &str = "certificates of the cluster";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The interval in the phase `Waiting`. It is long, because this phase can last for weeks.
+/// The interval between two checks in the phase `Waiting`. It is long, because this phase can last for weeks.
 const WAITING_LOOK_EVERY: Duration = Duration::from_secs(15);
 const IDLE_LOOK_EVERY: Duration = Duration::from_secs(5);
 

@@ -1,4 +1,5 @@
-//! A controller's part in a rotation of keys. In its turn it updates its files, has its components restarted, and records that.
+//! A controller's share of a rotation of keys. When it is the controller's turn, it updates its key files, restarts its components,
+//! and writes its progress to the rotation record.
 //!
 //! This code keeps running while the API server restarts, so it is not one of the parts of `cluster`.
 //! `operation::rotation_record` describes the invariant.
@@ -22,15 +23,17 @@ use crate::pki::succession::Key;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const IDLE_LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Seconds between two signs of life during this controller's turn. It cannot renew its lease while its API server is down.
+/// Seconds between two signs of life in the rotation record during this controller's turn. They are needed because the controller
+/// cannot renew its lease while its API server is down.
 const SIGN_EVERY: i64 = 10;
-/// Longer than the components may take to stop and to start.
+/// Time limit for a restart of the components. It is longer than they may take to stop and to start.
 const RESTART_WITHIN: Duration = Duration::from_secs(1800);
 
 /// A request to the task that owns the components.
 pub enum Order {
     Change(Box<Change>, oneshot::Sender<Result<(), String>>),
-    /// Stops the components for good, with this reason. An API server with a dropped key would admit that key's holders.
+    /// Stops the components permanently, with this reason. An API server that still trusts a dropped key would admit anyone who
+    /// has that key.
     Halt(String),
 }
 
@@ -40,7 +43,7 @@ pub struct OwnKeys {
     /// Name of this controller's lease.
     name: String,
     orders: mpsc::Sender<Order>,
-    /// The stage that the components run with.
+    /// The rotation and its stage whose keys the running components use.
     applied: Memory<Option<(Id, Stage)>>,
 }
 
@@ -104,7 +107,7 @@ impl OwnKeys {
         Ok(())
     }
 
-    /// Replaces a record that is behind this controller's files. The leader then repeats the rest of that rotation.
+    /// Replaces the datastore's record if it is behind this controller's files. The leader then repeats the rest of that rotation.
     async fn put_back(&self) -> Result<(), Failure> {
         let (stored, version) = self.store.read().await?;
         let Some(applied) = stored.overtaken_in(&self.paths.pki_dir()) else { return Ok(()) };
@@ -113,7 +116,9 @@ impl OwnKeys {
             unless_unopened(secrets::KeyringStore::of(&self.paths)?.seal_anew().await)?;
         }
         if !self.store.replace(version, &applied).await? {
-            return Err(Failure::Transient("the state of the rotation was changed at the same moment".to_owned()));
+            return Err(Failure::Transient(
+                "the state of the rotation was changed at the same moment".to_owned(),
+            ));
         }
         tracing::warn!(
             "the datastore had reverted to an earlier stage of a rotation of keys. The rotation now continues with this controller's keys"
@@ -152,7 +157,8 @@ impl OwnKeys {
     }
 }
 
-/// Ignores the error that this controller cannot open the keyring, so that the rotation continues. `secrets_keys` reports it.
+/// Ignores the error if it says that this controller cannot decrypt the keyring, so that the rotation continues. `secrets_keys`
+/// reports that error.
 fn unless_unopened(outcome: std::io::Result<()>) -> std::io::Result<()> {
     outcome.or_else(|error| if error.kind() == std::io::ErrorKind::InvalidData { Ok(()) } else { Err(error) })
 }
@@ -193,7 +199,7 @@ impl Part for OwnKeys {
             decision.step(subject.clone().key("sign of life"), (Step::SignOfLife, record.clone()));
         }
         if phase == Phase::Done {
-            // A journal remains if this controller was cut off from the others during the drop.
+            // A journal remains if this controller was cut off from the others during the phase `Drop`.
             if has_journal {
                 decision.step(subject, (Step::Apply, record)).within(RESTART_WITHIN);
             }

@@ -183,7 +183,7 @@ impl SecretsKeys {
                 },
             );
         }
-        // With a settled keyring, no step has to wait for the other controllers.
+        // If the keyring has no rotation in progress, no step has to wait for the other controllers.
         if keyring.is_settled() {
             return Ok(Loaded::Everywhere);
         }
@@ -201,7 +201,7 @@ impl SecretsKeys {
     }
 }
 
-/// Rewrites the Secrets that are not stored with the keyring's writer key, and returns true if there were none.
+/// Rewrites the Secrets that are not encrypted with the keyring's current key for writing. Returns true if there were none.
 /// If the API refuses one Secret, the others are still rewritten.
 async fn rewrite(store: &KeyringStore, keyring: &Keyring, client: &Client) -> Result<bool, Failure> {
     let mut stale = Vec::new();
@@ -210,7 +210,7 @@ async fn rewrite(store: &KeyringStore, keyring: &Keyring, client: &Client) -> Re
             stale.extend((key != keyring.writer.as_deref()).then(|| (name.to_owned(), key.is_none())))
         })
         .await?;
-    // An empty patch is enough: the API server stores an unchanged object again if it was not stored with the writer key.
+    // An empty patch is enough: the API server stores an unchanged object again if it is not encrypted with the current key.
     let touch = |(path, is_clear): (String, bool)| async move {
         let (namespace, name) = path.split_once('/').unwrap_or_default();
         let secrets = Api::<PartialObjectMeta<Secret>>::namespaced(client.clone(), namespace);

@@ -19,7 +19,8 @@ use crate::config::{self, ClusterSpec, HostAddresses, Overrides, Source, Storage
 use crate::os::failure_log::FailureLog;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// An address counts as lost when it is missing in this many checks in a row. A restarting interface gets it back sooner.
+/// An address counts as lost when it is missing in this many checks in a row. An interface that only restarts gets its address
+/// back sooner.
 const LOOKS_MISSING_MAX: u32 = 3;
 
 /// Completes with the machine's new address when the old one is lost and a restart would fix that.

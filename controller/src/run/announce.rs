@@ -1,5 +1,5 @@
 //! Announces that this machine is ready: in the log, to the service manager, and on a terminal with the commands to try next.
-//! It then deletes the data that a restore has replaced, which is no longer needed.
+//! It then deletes the old data that a restore has replaced, because that data is no longer needed.
 
 use std::future::pending;
 use std::pin::pin;
@@ -16,7 +16,7 @@ use crate::os::blocking::blocking;
 use crate::os::systemd::notify;
 
 /// Time after which systemd is told that k0s has started, even if it has not. Otherwise a tool that starts controllers one after
-/// the other would wait forever for the first, which needs the others.
+/// the other would wait forever for the first controller, which needs the others to become ready.
 const NOTIFIED_AFTER_MAX: Duration = Duration::from_secs(90);
 
 /// A command of k0s, and what it is for.

@@ -17,8 +17,8 @@ use crate::kubernetes::api_client;
 use crate::plan;
 
 const PACE: Pace = Pace { ask_every: Duration::from_secs(1), healthy_within: Duration::from_secs(1) };
-/// The shortest outage that causes a restart. gRPC's backoff between two attempts to connect grows to two minutes, but after a
-/// shorter outage it still takes less time than a restart.
+/// The shortest outage of etcd that causes a restart. After an outage, kube-apiserver waits for gRPC's backoff before it
+/// reconnects. That backoff grows to two minutes, but after a shorter outage it takes less time than a restart.
 const OUTAGE_MIN: Duration = Duration::from_secs(6);
 const CONNECT_EVERY: Duration = Duration::from_millis(500);
 const REPAIR_LOOK_EVERY: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ pub(super) struct Channels {
     /// The ports of the components that run.
     pub ports: watch::Sender<Vec<PortClaim>>,
     pub elections: Elections,
-    /// The earlier minor release that k0s has the components emulate.
+    /// The earlier minor release that k0s tells the components to emulate.
     pub emulated: watch::Sender<Option<u32>>,
 }
 

@@ -74,7 +74,7 @@ fn plan_of(options: &ControllerOptions) -> Plan {
     plan_with(options, &options.config)
 }
 
-/// The plan without system users, and with konnectivity unless it is turned off.
+/// Returns a plan for the checks. It has no system users, and includes konnectivity unless that is turned off.
 fn plan_with(options: &ControllerOptions, config: &K0sConfig) -> Plan {
     let is_off = options.single || is_disabled(options, plan::KONNECTIVITY_SERVER);
     let konnectivity = (!is_off).then(|| Konnectivity { server_id: String::new(), servers: 1 });

@@ -1,6 +1,6 @@
 //! Notices that the clock was corrected to a time before a CA or the kubelet's certificate becomes valid.
 //!
-//! A start issues both again, and every component reads them only when it starts. So the controller restarts.
+//! A start issues such a CA or certificate again, and every component reads them only when it starts. So the controller restarts.
 //! `rotation::certificates` renews the other certificates without a restart.
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// Completes when a restart would make the certificates valid.
 pub(super) async fn set_back(options: &ControllerOptions) {
     let reporter = Reporter::new("clock");
-    // Only a change of the clock counts, so that certificates which a start cannot repair cause no loop of restarts.
+    // Restart only after the clock has changed. Otherwise a certificate that a start cannot repair would cause endless restarts.
     let mut latest = OffsetDateTime::now_utc();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;

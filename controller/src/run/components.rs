@@ -40,7 +40,7 @@ pub(super) struct Components<'a> {
     certificates: Certificates,
     facts: Facts,
     search: SearchPath,
-    /// The configuration of kube-apiserver, which is never the cluster-wide one.
+    /// The configuration for kube-apiserver. It is always this controller's own configuration, and never the cluster-wide one.
     of_api_server: K0sConfig,
     running: Choice,
     orders: mpsc::Receiver<Order>,
@@ -49,7 +49,7 @@ pub(super) struct Components<'a> {
     to_emulate: watch::Receiver<Option<u32>>,
 }
 
-/// The settings that the cluster chooses, and that a component may refuse.
+/// The settings that are chosen for the whole cluster. A component may refuse to start with them.
 #[derive(Clone)]
 struct Choice {
     config: Arc<K0sConfig>,
@@ -91,7 +91,7 @@ impl<'a> Components<'a> {
             routes: channels.route.subscribe(),
             to_emulate,
         };
-        // The start may have finished a move.
+        // The start of the datastore may have finished a move to another storage.
         components.follow_datastore().await;
         components
     }

@@ -22,7 +22,7 @@ const READ_EVERY: Duration = Duration::from_secs(2);
 /// The warning names fields down to this many levels below `spec`.
 const DEPTH_MAX: usize = 2;
 
-/// The configuration that this controller runs with, and everything else that its start has read the file with.
+/// The configuration that this controller runs with, and the other inputs that were used to parse the file at the start.
 struct Started {
     config: K0sConfig,
     paths: Paths,
@@ -32,7 +32,7 @@ struct Started {
     has_dynamic_config: bool,
 }
 
-/// Follows the file until the future is dropped. `arguments` is the command line of this process.
+/// Watches the file until the future is dropped. `arguments` is the command line of this process.
 pub(super) fn follow(options: &ControllerOptions, arguments: &[String]) -> impl Future<Output = ()> + use<> {
     // A pipe, as in `--config <(…)`, cannot be read a second time.
     let file = options.config_file.as_deref().filter(|file| file.is_file() || !file.exists());
@@ -45,7 +45,8 @@ pub(super) fn follow(options: &ControllerOptions, arguments: &[String]) -> impl 
         default_storage: if options.single { StorageType::Kine } else { StorageType::Etcd },
         has_dynamic_config: options.has_dynamic_config,
     };
-    // Flags and moves have changed `options.config` after it was read, so later versions are compared with the file itself.
+    // Flags and moves have changed `options.config` after it was read. So parse the file again, as the base for later
+    // comparisons.
     if let Some(config) =
         source.as_ref().and_then(|source| started.parse(&source.read().ok()?.unwrap_or_default()))
     {
@@ -169,7 +170,7 @@ mod tests {
             default_storage: StorageType::Etcd,
             has_dynamic_config: false,
         };
-        // Each text has the changed fields without and with dynamic configuration.
+        // Each row has a text, its changed fields without dynamic configuration, and its changed fields with it.
         for (text, expected) in [
             ("# A comment\nmetadata: {name: other}\nspec: {api: {port: 6443}}", ["", ""]),
             ("spec: {storage: {type: sqlite}}", ["", ""]),

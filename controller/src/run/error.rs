@@ -101,7 +101,9 @@ pub enum RunError {
     AddressChanged,
     #[error("cannot start again with this machine's new address or time")]
     StartAgain(#[source] io::Error),
-    #[error("k0s was asked to restart, but it cannot, because it took input from stdin at startup, so everything was stopped")]
+    #[error(
+        "k0s was asked to restart, but it cannot, because it took input from stdin at startup, so everything was stopped"
+    )]
     Restart,
     #[error("cannot continue the upgrade")]
     Upgrade(#[source] io::Error),

@@ -33,7 +33,8 @@ pub fn of_plan(options: &ControllerOptions, accounts: Accounts) -> plan::Facts {
     }
 }
 
-/// True if the file of `authentication-config` configures anonymous access. False if it is unreadable: kube-apiserver says so.
+/// True if the file of `authentication-config` configures anonymous access. False if the file is unreadable, because
+/// kube-apiserver reports that error itself.
 fn anonymous_by_file(options: &ControllerOptions) -> bool {
     let file = options.config.spec.api.extra_args.get("authentication-config");
     let text = file.and_then(|file| fs::read_to_string(options.paths.data_dir.join(file)).ok());
@@ -62,7 +63,8 @@ pub fn of_pki(options: &ControllerOptions, accounts: Accounts) -> pki::Request {
     }
 }
 
-/// The settings of konnectivity, unless it is disabled or its server is missing, as among the official Kubernetes executables.
+/// Returns the settings of konnectivity, or `None` if it is disabled or its server is missing. For example, the official
+/// Kubernetes executables do not include that server.
 pub fn konnectivity(
     options: &ControllerOptions,
     search: &SearchPath,
@@ -82,7 +84,7 @@ pub fn konnectivity(
     Ok(Some(plan::Konnectivity { server_id: format!("{:032x}", rand::random::<u128>()), servers: 1 }))
 }
 
-/// `None` for a witness.
+/// Returns the settings that all controllers must have in common, or `None` for a witness.
 pub fn common(options: &ControllerOptions) -> Option<CommonSettings> {
     let flags = Flags {
         has_strict_node_names: options.has_strict_node_names,

@@ -16,8 +16,8 @@ use crate::pki::certificate::{Authority, LeafSpec, Subject};
 /// The lifetime that kube-controller-manager gives certificates by default.
 const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Does nothing if the kubelet has run before, or if the user has configured the signer. A kubelet without a certificate then
-/// requests one itself.
+/// Issues the certificate, unless the kubelet has run before or the user has configured the signer. In those cases, a kubelet
+/// without a certificate requests one itself.
 pub(super) fn provide(options: &ControllerOptions, ca: &Authority) {
     let Some(kubelet) = options.worker.as_ref().map(|worker| &worker.kubelet) else { return };
     let manager = &options.config.spec.controller_manager;

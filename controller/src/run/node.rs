@@ -1,8 +1,8 @@
-//! A running controller or witness: the state that both have, and the order in which it is stopped.
+//! A running controller or witness: the state that both kinds have, and the order in which they are stopped.
 //!
-//! `Node` owns the datastore, the tasks, the components and the worker role. `controller` and `witness` each start it in three
-//! steps: configure, assemble and run. `prepare` has the steps before the first process starts, and `components` runs the control
-//! plane's processes.
+//! `Node` owns the datastore, the tasks, the components and the worker role. The modules `controller` and `witness` each start a
+//! `Node` in three steps: configure, assemble and run. `prepare` has the steps before the first process starts, and `components`
+//! runs the control plane's processes.
 
 mod controller;
 mod moved;

@@ -28,7 +28,7 @@ pub(crate) struct ControllerOptions {
     pub host: config::HostAddresses,
     /// `--node-name`.
     pub node_name: Option<String>,
-    /// The first address of `--node-ip`, which `host` has as its address.
+    /// The first address of `--node-ip`. The field `host` also uses it as this machine's address.
     pub node_address: Option<std::net::IpAddr>,
     pub log_levels: LogLevels,
     pub disabled: BTreeSet<Disableable>,
@@ -50,7 +50,7 @@ pub(crate) struct ControllerOptions {
     pub cloud_provider_period: Option<Duration>,
     /// `None` disables the metrics port.
     pub metrics_port: Option<u16>,
-    /// When the process began, to log how long the start took.
+    /// The time at which the process began. It is used to log how long the start took.
     pub started: Instant,
     /// The command that lists the new cluster's namespaces, for the log.
     pub next_command: String,

@@ -1,7 +1,7 @@
-//! The table of parts. It says which controllers run each part, and under which condition.
+//! The table of parts (reconcilers). It says which controllers run each part, and under which condition.
 //!
-//! Four more parts must also run while this machine's API server is down, so `node` starts them: the keys of Secrets, the
-//! controller's own keys, the upgrade agent, and the list of servers behind a virtual IP.
+//! Four more parts must also run while this machine's API server is down, so `node` starts them. They manage the keys of Secrets,
+//! the controller's own keys, this machine's upgrades, and the list of servers behind a virtual IP.
 
 use std::sync::Arc;
 

@@ -69,7 +69,7 @@ pub(super) struct Prepared {
     pub plan: Plan,
     pub facts: Facts,
     pub search: SearchPath,
-    /// The configuration of kube-apiserver, which is never the cluster-wide one.
+    /// The configuration for kube-apiserver. It is always this controller's own configuration, and never the cluster-wide one.
     pub of_api_server: K0sConfig,
 }
 
@@ -125,7 +125,8 @@ pub(super) async fn prepare(
     Ok(Prepared { certificates, plan, facts, search, of_api_server: options.config.clone() })
 }
 
-/// Gives kube-apiserver's user the private files in `pki` that its arguments name. After a restore, root owns them.
+/// Makes kube-apiserver's user the owner of the private files in `pki` that kube-apiserver's arguments name. After a restore, root
+/// owns those files.
 fn open_own_files(config: &K0sConfig, Facts { paths, accounts, .. }: &Facts) -> Result<(), FileError> {
     let raw = config.spec.api.raw_args.iter().filter_map(|argument| argument.rsplit('=').next());
     let named = config
@@ -151,7 +152,8 @@ fn open_own_files(config: &K0sConfig, Facts { paths, accounts, .. }: &Facts) -> 
     Ok(())
 }
 
-/// Creates the audit log's directory if it is missing, because kube-apiserver's user cannot. An existing one keeps its owner.
+/// Creates the audit log's directory if it is missing, because kube-apiserver's user cannot create it. An existing directory
+/// keeps its owner.
 fn prepare_audit_log(plan: &Plan, facts: &Facts) -> Result<(), FileError> {
     let api_server = plan.stages.iter().flatten().find(|spec| spec.name == plan::KUBE_APISERVER);
     let log = api_server.and_then(|spec| plan::last_value(&spec.args, "audit-log-path"));

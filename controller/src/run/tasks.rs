@@ -20,7 +20,7 @@ impl Tasks {
         self.names.insert(id, name);
     }
 
-    /// Waits until a task ends, and returns its name. Never completes without tasks.
+    /// Waits until a task ends, and returns its name. Never completes if there are no tasks.
     pub async fn next_end(&mut self) -> &'static str {
         let id = match self.set.join_next_with_id().await {
             Some(Ok((id, ()))) => id,

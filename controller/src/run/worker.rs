@@ -35,7 +35,7 @@ pub(crate) struct WorkerOptions {
     pub metrics_port: Option<u16>,
     /// Source of the join token, which the status must not show.
     pub token: Option<TokenSource>,
-    /// When the process began, to log how long the start took.
+    /// The time at which the process began. It is used to log how long the start took.
     pub started: Instant,
 }
 

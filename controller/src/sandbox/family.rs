@@ -19,13 +19,13 @@ use super::Sandbox;
 use crate::backup::history::scratch;
 use crate::os::signals::{Request, Signals};
 
-/// The signal that tells the keeper that its parent has exited. Until the keeper installs a handler, the signal kills the keeper
-/// and thereby its programs.
+/// The signal that tells the keeper (the forked process) that its parent has exited. Until the keeper installs a handler, the
+/// signal kills the keeper and thereby its programs.
 const PARENT_ENDED: Signal = Signal::USR1;
-/// Shells add this to the number of the signal that has ended a command.
+/// The exit status of a command that a signal has ended is this number plus the signal's number, as in shells.
 const SIGNAL_STATUS: i32 = 128;
 
-/// Returns only in the keeper. The first process waits for the keeper, and exits with its status.
+/// Forks, and returns only in the child (the keeper). The parent waits for the keeper, and exits with the keeper's status.
 ///
 /// # Safety
 /// The process must have only one thread.

@@ -1,4 +1,4 @@
-//! A machine's side of a Plan: follows the [`Signal`] on the machine's own Node or ControlNode.
+//! A machine's side of a Plan: follows the upgrade request ([`Signal`]) in the annotations of the machine's Node or ControlNode.
 //!
 //! Invariant: the next step depends only on the signal and on the upgrade record on disk, so it is found again after any restart.
 //! Nothing is downloaded or executed unless `authority` has found the signal in the Plan. A command that already appears in the
@@ -63,16 +63,17 @@ fn failed(reason: impl ToString) -> (Phase, String) {
 /// Runs the agent as a [`Part`].
 struct Follower {
     agent: Agent,
-    /// The machine's signal, and the attempt of a failed Plan whose bundles the machine is ordered to remove.
+    /// The machine's upgrade request (signal). The second value is set if the machine is ordered to remove the image bundles of a
+    /// failed Plan, and identifies that Plan's attempt.
     orders: Cache<(Option<Signal>, Option<String>)>,
 }
 
 struct Facts {
     signal: Option<Signal>,
     record: Result<Option<UpgradeRecord>, String>,
-    /// True if this process has examined the signal's binary, and has not begun its trial.
+    /// True if this process has examined the binary that the signal names, and has not begun that binary's trial.
     is_prepared: bool,
-    /// The attempt of a failed Plan whose bundles this machine still has.
+    /// The attempt of a failed Plan, if this machine still has image bundles from it.
     failed_attempt: Option<String>,
 }
 
@@ -87,7 +88,7 @@ enum Step {
     Restart(String),
     /// Drops a prepared upgrade. This step also cancels a download in progress.
     Forget,
-    /// Removes the bundles of this attempt of a Plan.
+    /// Removes the image bundles that this attempt of a Plan has added.
     DiscardBundles(String),
 }
 
@@ -179,7 +180,10 @@ impl Part for Follower {
             }
             Step::Succeed(signal) => {
                 agent.uncordon().await.describe("cannot uncordon this machine's node")?;
-                agent.report(signal, &Ok(Some(Phase::Completed))).await.describe("cannot report the state of the upgrade")
+                agent
+                    .report(signal, &Ok(Some(Phase::Completed)))
+                    .await
+                    .describe("cannot report the state of the upgrade")
             }
             Step::Restart(release) => {
                 tracing::info!("restarting to try {release}");
@@ -395,8 +399,9 @@ impl Agent {
         if !self.takes_k0s {
             return Err(failed("this node is a controller: list it under targets.controllers in the Plan"));
         }
-        let installed = guard::announced(&self.paths)
-            .ok_or_else(|| failed("this k0s has read standard input at its start, so it cannot restart itself"))?;
+        let installed = guard::announced(&self.paths).ok_or_else(|| {
+            failed("this k0s has read standard input at its start, so it cannot restart itself")
+        })?;
         tracing::info!("getting {} for the Plan {}", file.version, signal.plan_id);
         let fetcher = self.fetcher(signal).await;
         let wanted = Agent::wanted(file, &self.paths)?;

@@ -3,6 +3,8 @@
 //! ```text
 //! UpdateConfig ─► channel ─► Plan ─► signals (`upgrade::agent` follows them) ─► checks ─► drain ─► trial ─► uncordon
 //! ```
+//! A *signal* is the upgrade request in a machine's annotations, and the *rollout* is the ConfigMap `k0s-upgrade`.
+//!
 //! Invariant: all state is in the Plan, the signals and the rollout, so another leader continues where this one has stopped. A
 //! Plan reaches its final state only after every node that it has cordoned is uncordoned. `next` decides, and this file observes
 //! and acts.
@@ -185,8 +187,8 @@ impl Pilot {
         Ok(())
     }
 
-    /// Runs while the window is closed. Makes machines wait that have their turn and their binary, but whose drain has not begun.
-    /// Resets their timeouts, and the timeout of the checks.
+    /// Runs while the UpdateConfig's time window is closed. A machine must then wait if it has its turn and its new binary, but its
+    /// drain has not begun. This resets the timeouts of such machines, and the timeout of the checks.
     async fn await_window(&self, facts: &mut Facts) -> kube::Result<()> {
         self.objection.get().take_if(|last| !last.objection.0.is_final());
         let is_ready = |seen: &Seen| {
@@ -261,8 +263,8 @@ impl Pilot {
         machines.into_iter().map(known).collect()
     }
 
-    /// Writes a change of the Plan. The holds (see `plan::hold`) are written before the status that lets their machines begin.
-    /// The annotation with the attempt is written after the status that belongs to that attempt.
+    /// Writes a change of the Plan. The hold annotations (see `plan::hold`) are written before the status that lets their machines
+    /// begin. The annotation that identifies the attempt is written after the status of that attempt.
     async fn record(&self, PlanChange { object, status, marks }: &PlanChange) -> Result<(), Failure> {
         let plan = Plan::of(object);
         let has_run = plan.status_in(object).is_some_and(|stored| !stored.state.is_final());
@@ -307,7 +309,7 @@ impl Pilot {
         .map(drop)
     }
 
-    /// Carries out `change`, and replaces the machine's signal. Writes no signal if the machine has changed it meanwhile.
+    /// Carries out `change`, and replaces the machine's signal. Writes no signal if the machine has changed its signal meanwhile.
     async fn change(
         &self,
         change: &Change,
@@ -361,7 +363,8 @@ impl Pilot {
         else {
             return Ok(());
         };
-        // An earlier release may run the machine or lead the cluster, now or after this Plan.
+        // Leave the URL's credentials out of the signal only if all releases read the URL from the Plan. An earlier release may run
+        // on the machine or lead the cluster, now or after this Plan.
         let target = new.command.k0supdate.iter().flat_map(|file| Release::parse(&file.version)).map(Some);
         let is_understood = self.cx.fleet().is_ok_and(|fleet| {
             let mut releases = fleet.0.values().map(|member| member.release()).chain(target);
@@ -378,7 +381,7 @@ impl Pilot {
     /// Advances the drain of a node. Returns the obstacle that it still waits for, or `None` when it is finished.
     async fn drain(&self, id: &Id, node: &str, within: Duration) -> kube::Result<Option<String>> {
         let mut pods = self.seen.get().get(id).and_then(|seen| seen.pods.clone());
-        // Wait for the network add-on for only half of the drain's time, because a node that is off blocks a DaemonSet for good.
+        // Wait for the network add-on for only half of the drain's time, because a powered-off node blocks a DaemonSet forever.
         let may_wait = self.seen.get().get(id).is_some_and(|seen| seen.since.elapsed() < within / 2);
         if may_wait
             && pods.is_none()

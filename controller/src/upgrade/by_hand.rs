@@ -1,4 +1,4 @@
-//! Takes `k0s upgrade` and `k0s upgrade --rollback` on one machine through the gate of `operation`.
+//! Checks `k0s upgrade` and `k0s upgrade --rollback` on one machine for conflicts with other operations (`operation::gate`).
 //!
 //! Invariant: a machine that cannot ask the cluster goes ahead with a warning, because the command may be what fixes the cluster.
 
@@ -54,7 +54,7 @@ impl ByHand<'_> {
         permit::check(surveyor, self.wanted(surveyor)).await.map_err(Refused)
     }
 
-    /// Keeps conflicting operations out while `change` replaces the binary and restarts k0s.
+    /// Keeps conflicting operations from beginning while `change` replaces the binary and restarts k0s.
     pub async fn carry_out<T>(&self, change: impl Future<Output = T>) -> Result<T, Refused> {
         let Some(surveyor) = &self.surveyor else {
             self.warn_if_controller();
@@ -63,8 +63,8 @@ impl ByHand<'_> {
         permit::with(surveyor, self.wanted(surveyor), |_| change).await.map_err(Refused)
     }
 
-    /// Records in this controller's lease whether it is on trial. The running controller does that too, but only when it next
-    /// renews the lease.
+    /// Records in this controller's lease whether the controller is in the trial of an upgrade. The running controller does that
+    /// too, but only when it next renews the lease.
     pub async fn publish_trial(&self) {
         let Some(surveyor) = &self.surveyor else { return };
         let annotations = json!({ON_TRIAL: UpgradeRecord::is_on_trial(self.paths).to_string()});

@@ -24,7 +24,7 @@ use self::signature::Keys;
 pub(super) use http::Route;
 use http::Transfer;
 
-/// Time without progress after which a download fails. `SMALL_PATIENCE` is the same limit for a small file.
+/// Time without progress after which a download fails. `SMALL_PATIENCE` is this limit for a small file.
 const PATIENCE: Duration = Duration::from_secs(900);
 const SMALL_PATIENCE: Duration = Duration::from_secs(60);
 /// The size limit for checksums, signatures and channel files.
@@ -104,7 +104,7 @@ impl Source {
         }
     }
 
-    /// This source with `suffix` appended to its path.
+    /// Returns this source with `suffix` appended to its path.
     pub fn with_suffix(&self, suffix: &str) -> Source {
         match self {
             Source::File(path) => Source::File(format!("{}{suffix}", path.display()).into()),
@@ -116,7 +116,7 @@ impl Source {
         }
     }
 
-    /// A file below this directory.
+    /// Treats this source as a directory, and returns the source of the file `name` in it.
     pub fn child(&self, name: &str) -> Source {
         self.with_suffix(&format!("{}{name}", if self.to_string().ends_with('/') { "" } else { "/" }))
     }
@@ -130,7 +130,7 @@ impl Source {
         own.and_then(|own| own.join(reference).ok()).map_or_else(|| reference.to_owned(), String::from)
     }
 
-    /// Content of a small file.
+    /// Downloads a small file into memory.
     pub async fn read(&self, token: Option<&str>) -> Result<Vec<u8>, DownloadError> {
         self.read_by(&Route::Direct, token).await
     }
@@ -153,9 +153,9 @@ impl Source {
         let first = String::from_utf8_lossy(&text).split_whitespace().next().unwrap_or_default().to_owned();
         match hex::decode(&first).is_ok_and(|digest| digest.len() == Sha256::output_size()) {
             true => Ok(first),
-            false => {
-                Err(self.with_suffix(".sha256").failed("the file does not begin with a SHA-256 checksum".to_owned(), true))
-            }
+            false => Err(self
+                .with_suffix(".sha256")
+                .failed("the file does not begin with a SHA-256 checksum".to_owned(), true)),
         }
     }
 
@@ -168,7 +168,7 @@ impl Source {
         DownloadError::Get { from: self.to_string(), reason, is_final }
     }
 
-    /// The content, and its size if that is known.
+    /// Returns the file's content, and its size if the size is known.
     async fn open(
         &self,
         route: &Route,
@@ -247,7 +247,8 @@ impl fmt::Display for Source {
     }
 }
 
-/// Downloads the file to `to`, and verifies it. If the file `key` exists, `<source>.sig` must be a signature by a key in it.
+/// Downloads the file to `to`, and verifies it. If the key file `key` exists, `<source>.sig` must be a signature by one
+/// of its public keys.
 pub async fn verified(
     source: &Source,
     sha256: Option<&str>,

@@ -18,7 +18,8 @@ use crate::kubernetes::resources::control_node::ControlNode;
 use crate::operation::machine_release::MachineRelease;
 use crate::operation::rollout::{Rollout, Stage};
 
-/// The ControlNode's annotation for its mode, under our name and upstream's, and its value for a controller that runs pods.
+/// The ControlNode annotation that holds a controller's mode: our key, upstream's key, and the value that means that the
+/// controller runs pods.
 pub const MODE: &str = "k0sproject.io/autopilot.mode";
 pub const MODE_OF_UPSTREAM: &str = "autopilot.k0sproject.io/mode";
 pub const WITH_PODS: &str = "controller+worker";
@@ -43,7 +44,7 @@ pub struct Member {
     /// True for a witness, which is a controller without an API server.
     pub is_witness: bool,
     pub has_open_signal: bool,
-    /// The attempt of the Plan that has last signalled this machine.
+    /// Identifies the Plan run (its `attempt`) that last sent this machine an upgrade request (signal).
     pub signalled: String,
     pub has_rollback_order: bool,
     pub node: Option<String>,
@@ -153,7 +154,7 @@ impl Fleet {
         self.0.get(id).is_some_and(|member| member.is_off)
     }
 
-    /// The machines that have installed one of the rollout's upgrades.
+    /// The machines that have installed one of the upgrades in `rollout`, the cluster's record of its last Plan.
     pub fn upgraded(&self, rollout: &Rollout) -> Vec<(&Id, &Member)> {
         self.0.iter().filter(|(_, member)| rollout.covers(&member.standing.upgrade)).collect()
     }

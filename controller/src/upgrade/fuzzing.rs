@@ -1,4 +1,4 @@
-//! Entry for the fuzz target of signals and Plans.
+//! The entry point of the fuzz target for Plans, and for the upgrade requests (signals) that Plans send to machines.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ pub fn obeys(plan: &[u8], signal: &[u8]) -> bool {
     let Ok(mut object) = serde_json::from_slice::<resource::Plan>(plan) else { return false };
     plan::Plan::of(&object).begin().settle();
     let Ok(mut signal) = serde_json::from_slice::<Signal>(signal) else { return false };
-    // Set a matching attempt. It is a digest of the Plan, so it alone would cause every mutated Plan to be refused.
+    // Give the signal the Plan's `attempt`. That field is a digest of the Plan, so the worker would otherwise refuse every
+    // mutated Plan.
     signal.attempt = plan::Plan::of(&object).attempt;
     object
         .metadata

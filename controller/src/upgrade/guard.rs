@@ -42,15 +42,15 @@ const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Exit status with which a k0s asks its guard for a restart.
 const RESTART_STATUS: i32 = 75;
 
-/// The most starts of one trial. More starts suggest that the new release takes the machine down.
+/// The maximum number of starts during one trial. More starts suggest that the new release crashes the machine.
 const STARTS_MAX: u32 = 3;
-/// Time for which the new release must be healthy without a break.
+/// Time for which the new release must stay healthy without interruption.
 const HEALTHY_FOR: Duration = Duration::from_secs(20);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Time for a release that has failed its trial to stop.
+/// The time limit for stopping a release that has failed its trial.
 const STOP_WITHIN: Duration = Duration::from_secs(40);
 
-/// The k0s binary that the service manager runs.
+/// The path of the k0s binary that the service manager runs.
 pub fn installed() -> io::Result<Installed> {
     env::var_os(INSTALLED_AS).map_or_else(installed_file, |file| Ok(file.into())).map(Installed)
 }
@@ -63,7 +63,7 @@ pub(super) fn is_guarded() -> bool {
 /// Writes the path of the installed binary for `k0s upgrade`, and reports an upgrade that was rolled back. The caller must have
 /// locked the directories.
 pub fn announce(paths: &Paths, is_repeatable: bool) -> Reporter {
-    // A start that has read standard input cannot be repeated.
+    // A k0s that has read its configuration or token from standard input cannot restart itself, so it announces no path.
     let announced = match installed() {
         Ok(Installed(file)) if is_repeatable => {
             files::replace(&paths.installed_as(), file.as_os_str().as_encoded_bytes(), Access::new(0o600))
@@ -95,7 +95,8 @@ pub fn announced(paths: &Paths) -> Option<Installed> {
     std::fs::read_to_string(file).ok().filter(|_| is_trusted).map(|file| Installed(PathBuf::from(file)))
 }
 
-/// Replaces this process, which has stopped everything, by a new start of the installed binary. Returns only if that fails.
+/// Replaces this process with a new start of the installed binary. All components must be stopped already. Returns only
+/// if the replacement fails.
 pub fn start_again(installed: &Installed) -> io::Error {
     logs::flush();
     if is_guarded() {
@@ -110,7 +111,7 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
         return Ok(());
     }
     let (Ok(Some(mut record)), Ok(own)) = (UpgradeRecord::read(paths), installed()) else { return Ok(()) };
-    // A second k0s on these directories is refused later, and must not touch the trial of the first.
+    // A second k0s on the same directories is refused later in its start. It must not touch the trial of the running k0s.
     if super::status(paths).await.is_some() {
         return Ok(());
     }
@@ -201,7 +202,8 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord
     }
 }
 
-/// Repeats the write until it works, for example when the disk has room again. Until then the trial blocks other operations.
+/// Records that the new release is installed. Retries the write until it succeeds, for example when the disk has free space
+/// again. Until then, the trial blocks other operations.
 async fn note_installation(paths: &Paths, trial: &UpgradeRecord) {
     let installed = UpgradeRecord { state: UpgradeState::Installed, ..trial.clone() };
     let mut failures = FailureLog::new("cannot record the end of the trial");
@@ -215,7 +217,7 @@ async fn note_installation(paths: &Paths, trial: &UpgradeRecord) {
     tracing::info!("{} is healthy, and is now installed as {}", trial.to, trial.installed.display());
 }
 
-/// Installs the binary on trial. Fails only if the old release is still installed afterwards.
+/// Installs the new binary that was on trial. Returns an error only if the old release is still installed afterwards.
 fn install(own: &Installed) -> Result<(), String> {
     match own.replace_by(&own.on_trial()) {
         Err(error) if super::has_same_content(&own.on_trial(), &own.0).unwrap_or(false) => {
@@ -271,7 +273,8 @@ impl Guard {
         command.env_remove(LAUNCHED_FROM).env_remove(logs::REPEATS_START).env_remove("NOTIFY_SOCKET");
         // SAFETY: the closure makes one system call, and allocates nothing.
         unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
-        // In its own process group, the child gets Ctrl-C only once, from the guard. A second signal would kill its components.
+        // In its own process group, the child gets Ctrl-C only once, from the guard. A second signal would make the child kill
+        // its components.
         let child = command.process_group(0).spawn()?;
         let pid = child.id().and_then(|pid| Pid::from_raw(pid as i32)).ok_or(io::ErrorKind::NotFound)?;
         Ok(Guard { child, pid, signals, is_stopping: false })
@@ -292,7 +295,7 @@ impl Guard {
         }
     }
 
-    /// Ends the child. If this process is asked to stop meanwhile, it exits, too.
+    /// Stops the child. If this process is asked to stop meanwhile, this process exits, too.
     async fn end(&mut self) {
         kill_process(self.pid, Signal::TERM).ok();
         timeout(STOP_WITHIN, self.wait()).await.ok();

@@ -1,7 +1,8 @@
-//! The commands of a Plan in their order, and the rules for its status.
+//! The commands of a Plan in their order, and the rules for the Plan's status. This module does no I/O.
 //!
-//! Pure. Controllers are upgraded before workers, and one at a time. After a failure no further machine begins, and the command
-//! fails once the machines in flight have finished. In a reopened Plan, the failure of a late worker affects no other machine.
+//! Controllers are upgraded before workers, and one at a time. After a failure, no further machine begins its upgrade, and the
+//! command fails once the upgrades in progress have finished. A completed Plan is *reopened* for workers that have missed it.
+//! The failure of such a late worker affects no other machine.
 
 use std::time::Duration;
 
@@ -26,17 +27,17 @@ use crate::upgrade::signal::{self, File, Phase, Role, Signal};
 pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
 /// Annotation of a Plan. If it is `true`, a failure does not roll back the other machines.
 pub const KEEP: &str = "autopilot.k0sproject.io/keep-upgraded";
-/// Annotation of a Plan with the checks whose findings are only warnings, separated by commas.
+/// Annotation of a Plan with a comma-separated list of checks. The findings of these checks count only as warnings.
 pub const IGNORE: &str = "autopilot.k0sproject.io/ignore";
-/// Annotation of a Plan that was completed, and has run again for late workers. Its value is the attempt.
+/// Annotation of a completed Plan that has run again for workers that had missed it. Its value is the Plan's `attempt`.
 pub const REOPENED: &str = "autopilot.k0sproject.io/reopened";
-/// Annotation of a Plan that has allowed a machine to restart. Its value is the attempt.
+/// Annotation of a Plan that has allowed a machine to restart. Its value is the Plan's `attempt`.
 pub const RESTARTED: &str = "autopilot.k0sproject.io/restarted";
-/// Time for a machine to notice its signal.
+/// The time limit for a machine to notice the upgrade request (signal) in its annotation.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(300);
 /// A generous time limit for a download, because the machine itself aborts a download that stalls.
 const DOWNLOAD_WITHIN: Duration = Duration::from_secs(6 * 3600);
-/// Time for the backup, and for the stops and starts around a trial.
+/// The time limit for the backup, and for stopping and starting k0s before and after the trial of the new release.
 const RESTART_WITHIN: Duration = Duration::from_secs(900);
 /// A command's description in the status is cut off after this many bytes.
 const DESCRIPTION_BYTES_MAX: usize = 4096;
@@ -44,7 +45,7 @@ const DESCRIPTION_BYTES_MAX: usize = 4096;
 #[derive(Debug)]
 pub struct Plan {
     pub id: String,
-    /// Identifies this run of the Plan. It is a digest that changes with the specification, and with every new object.
+    /// Identifies this run of the Plan. It is a digest that changes when the spec changes or the Plan object is recreated.
     pub attempt: String,
     pub commands: Vec<Command>,
     pub is_paused: bool,
@@ -63,7 +64,7 @@ pub struct Command {
     pub targets: Roles,
 }
 
-/// The leader's next step for a machine that has its signal.
+/// The leader's next step for a machine that has been sent its upgrade request (signal).
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action {
     Wait,
@@ -73,13 +74,13 @@ pub enum Action {
     Fail(String),
 }
 
-/// The name of a *hold*: an annotation of the Plan that forbids a machine to restart before the leader has drained it. Its value
-/// is the attempt.
+/// The name of a *hold*: an annotation of the Plan that forbids a machine to restart before the leader has drained it. The
+/// annotation's value is the Plan's `attempt`.
 pub fn hold(role: Role, name: &str) -> String {
     format!("{}/hold-{}", signal::GROUP, hex::encode(&Sha256::digest(format!("{role:?} {name}"))[..16]))
 }
 
-/// Time for which a machine may stay in the phase of this signal.
+/// The time limit for the upgrade phase that this signal shows.
 pub fn limit(signal: &Signal) -> Duration {
     match signal.phase() {
         None => ANSWER_WITHIN,
@@ -147,7 +148,7 @@ impl Plan {
     pub fn status_in(&self, object: &resource::Plan) -> Option<Status> {
         object.status.clone().filter(|status| match object.annotations().get(ATTEMPT) {
             Some(attempt) => *attempt == self.attempt,
-            // A Plan that upstream's k0s has ended has no attempt, and stays ended.
+            // The status of a Plan that upstream's k0s has finished has no `attempt`. Such a Plan stays finished.
             None => status.state.is_final(),
         })
     }
@@ -202,7 +203,7 @@ impl Plan {
         status
     }
 
-    /// `None` if there is no such command, or it has no file for the platform.
+    /// Returns the upgrade request for the command `id`. `None` if there is no such command, or it has no file for the platform.
     pub fn signal(&self, id: usize, platform: &str) -> Option<Signal> {
         let command = self.commands.get(id)?;
         let file = Some(command.file(platform)?);
@@ -284,7 +285,7 @@ impl Status {
         self.settle();
     }
 
-    /// All targets in the order of their turns, each with the index of its command.
+    /// All target machines in the order in which they are upgraded, each with the index of its command.
     pub fn targets(&self) -> impl Iterator<Item = (usize, (Role, String), TargetState)> {
         self.commands.iter().enumerate().flat_map(|(at, progress)| {
             let of_role = move |role| {
@@ -336,7 +337,7 @@ impl Progress {
             .any(|target| target.state == state)
     }
 
-    /// The targets that are in flight or may begin, each as its role and its index in that role's list.
+    /// The target machines whose upgrade is in progress or may begin. Each is given as its role and its index in that role's list.
     pub fn due(&self, concurrent: usize, is_reopened: bool) -> Vec<(Role, usize)> {
         if self.state.is_final() {
             return Vec::new();
@@ -367,7 +368,7 @@ impl Progress {
         due
     }
 
-    /// Adds the reason why a target has just failed to the description.
+    /// Appends to the description why the machine `name` has just failed.
     pub fn fail(&mut self, name: &str, reason: &str) {
         let all = self.targets(Role::Controller).iter().chain(self.targets(Role::Worker));
         let is_first = all.filter(|target| target.state == TargetState::SignalApplyFailed).count() == 1;
@@ -375,7 +376,7 @@ impl Progress {
         self.description = format!("{earlier}{name}: {reason}");
     }
 
-    /// Derives the command's state from its targets. `notes` describe what the machines in flight are doing.
+    /// Derives the command's state from the states of its target machines. `notes` describe the upgrades that are in progress.
     pub fn settle(&mut self, notes: &[String], is_reopened: bool) {
         let has_failed = self.has(TargetState::SignalApplyFailed);
         let is_in_flight = self.has(TargetState::SignalSent);
@@ -472,7 +473,7 @@ mod tests {
         }
     }
 
-    /// Machines of different releases compare the attempt during an upgrade, so all releases must compute the same digest.
+    /// Machines on different releases compare `attempt` during an upgrade, so all releases must compute the same digest.
     #[test]
     fn the_attempt_is_a_digest_of_the_specification_as_it_was_written() {
         let spec = r#"{"commands":[{"k0supdate":{"ofTheFuture":1}}],"id":"a"}"#;

@@ -23,9 +23,11 @@ pub const GROUP: &str = AUTOPILOT.0;
 pub const VERSION: &str = AUTOPILOT.1;
 const FORM: &str = "k0sproject.io/autopilot-signal-version";
 const DATA: &str = "k0sproject.io/autopilot-signal-data";
-/// Repeats `created`, `attempt` and `seconds`: upstream's agent drops the last two when it writes the signal.
+/// An annotation with a copy of the signal's fields `created`, `attempt` and `seconds`. Upstream's agent drops the last two
+/// fields when it writes the signal.
 const ATTEMPT: &str = "k0s.k0sproject.io/signal-attempt";
-/// Label of a machine whose signal is *open*, that is, not yet closed by the leader. It saves the leader from listing all nodes.
+/// Label of a machine whose signal is *open*, that is, not yet closed by the leader. With this label, the leader need not
+/// list all nodes.
 pub const OPEN: &str = "autopilot.k0sproject.io/signalled";
 
 /// The kind of object that stands for a machine.
@@ -67,7 +69,7 @@ pub struct Signal {
     pub status: Option<Progress>,
     /// Distinguishes this run of a Plan from others with the same id. Upstream does not have this field.
     pub attempt: String,
-    /// The time limit of the trial. Upstream does not have this field.
+    /// The time limit for the trial run of the new release. Upstream does not have this field.
     pub seconds: Option<u64>,
 }
 
@@ -95,8 +97,8 @@ pub struct Progress {
     pub status: Phase,
     #[serde(default)]
     pub timestamp: String,
-    /// The reason of a failure. In `Cordoning`, and in a `Restart` without a trial, it is the release of the new binary instead.
-    /// Upstream does not have this field.
+    /// The reason for a failure. In the phase `Cordoning`, and in a `Restart` without a trial, the field holds the release of
+    /// the new binary instead. Upstream does not have this field.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
@@ -142,19 +144,19 @@ impl Signal {
         self.order() + &self.created
     }
 
-    /// The beginning of [`Signal::id`], which is the same whenever this command of this Plan is signalled.
+    /// The prefix of [`Signal::id`] that is the same in all signals for this command of this Plan.
     pub(super) fn order(&self) -> String {
         format!("plan {} {} {} ", self.plan_id, self.attempt, self.command.id)
     }
 
-    /// True if both ask for the same file in the same command of the same Plan. Either may lack the credentials in the URL.
+    /// True if both signals ask for the same file in the same command of the same Plan. Either URL may lack its credentials.
     pub(crate) fn asks_the_same_as(&self, other: &Signal) -> bool {
         let [own, other] = [self, other].map(Signal::without_credentials);
         (own.plan_id, own.attempt, own.command) == (other.plan_id, other.attempt, other.command)
     }
 
-    /// Removes the login and the query from the URL, because more accounts can read a Node than the Plan. The machine takes the
-    /// whole URL from the Plan, which releases before `+k0s.102` cannot do.
+    /// Removes the login and the query from the URL, because more accounts can read a Node than can read the Plan. The machine
+    /// then reads the whole URL from the Plan. Releases before `+k0s.102` cannot do that.
     pub(crate) fn without_credentials(&self) -> Signal {
         let mut signal = self.clone();
         for file in signal.command.k0supdate.iter_mut().chain(&mut signal.command.airgapupdate) {

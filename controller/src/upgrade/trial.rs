@@ -1,4 +1,5 @@
-//! The new release's side of a trial. It reports itself as not ready until `k0s check` finds nothing broken that worked before.
+//! The new release's side of a trial, the test run before it is installed. The new release reports itself as not ready until
+//! `k0s check` finds no failure that is new since the upgrade.
 //!
 //! The old release decides the outcome, in `guard`. `+k0s.100` decides by readiness alone.
 
@@ -29,7 +30,7 @@ use crate::operation::rollout::{Rollout, SYSTEM};
 use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The check waits for pulls of the add-ons' images for at most the trial's time divided by this number.
+/// The check waits while nodes pull the add-ons' images, but at most for the trial's time limit divided by this number.
 const PULLS_PART: u32 = 3;
 
 pub enum Judge {
@@ -41,8 +42,8 @@ pub enum Judge {
     },
 }
 
-/// If this machine is on trial, keeps it from being ready until it passes the check. This takes effect at the call, before the
-/// future is polled. The future never completes.
+/// If this machine runs a new release on trial, keeps the machine from being ready until it passes the check. This takes
+/// effect at the call, before the future is polled. The future never completes.
 pub fn follow(paths: Paths, judge: Judge) -> impl Future<Output = ()> {
     let trial = UpgradeRecord::read(&paths)
         .ok()

@@ -1,7 +1,7 @@
 //! Decides when this controller holds the addresses of one virtual router: the state machine of VRRP.
 //!
-//! Pure. A controller whose API is not ready still takes part with a lower priority, so that the addresses have a holder even if
-//! no controller is ready. A controller with the same priority does not replace the holder.
+//! This module does no I/O. A controller whose API is not ready still takes part with a lower priority, so that the addresses have
+//! a holder even if no controller is ready. A controller with the same priority does not replace the holder.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -14,8 +14,8 @@ pub const NOT_READY: u8 = 100;
 pub const LEAVING: u8 = 0;
 /// The number of missed advertisements after which the holder counts as gone.
 pub const MISSED_MAX: u32 = 3;
-/// The number of replies that a holder sends after yielding to another holder. The winner may not have heard the loser, and a
-/// reply makes it announce the addresses again.
+/// The number of replies that a holder sends after it has given up the addresses to another holder. That other holder may not
+/// have noticed the conflict, and a reply makes it announce the addresses again.
 const REPLIES: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum Step {
     Reply,
 }
 
-/// An advertisement of another member.
+/// An advertisement that was received from another member of the virtual router.
 #[derive(Debug, Clone, Copy)]
 pub struct Heard {
     pub source: IpAddr,
@@ -46,7 +46,7 @@ pub struct Election {
     pub is_holder: bool,
     /// The time at which [`Election::on_time`] must be called.
     pub due: Instant,
-    /// True if the holder has left or has a lower priority. Its further advertisements then do not postpone the takeover.
+    /// True if the holder has left or has a lower priority. Further advertisements of that holder do not postpone the takeover.
     is_taking_over: bool,
     /// The number of replies that are left to send, and the time of the last reply.
     replies: (u32, Instant),
@@ -78,7 +78,7 @@ impl Election {
     }
 
     pub fn on_time(&mut self, now: Instant) -> Step {
-        // This process has hung, so the addresses have expired, and another member may have them.
+        // This process was paused for so long that its addresses have expired, and another member may hold them now.
         if now.saturating_duration_since(self.due) > (MISSED_MAX - 1) * self.interval {
             self.follow(self.interval, now);
             return Step::Release;

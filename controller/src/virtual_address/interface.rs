@@ -18,7 +18,7 @@ const ROUTE_BYTES: usize = 12;
 pub struct Interface {
     pub index: u32,
     pub name: String,
-    /// Empty for a tunnel.
+    /// The MAC address. It is empty for a tunnel.
     pub hardware_address: Vec<u8>,
     /// True if the interface is up and has a carrier.
     pub is_running: bool,
@@ -134,7 +134,7 @@ struct Address {
     interface: u32,
     address: IpAddr,
     prefix: u8,
-    /// True for the addresses of all virtual routers.
+    /// True for every virtual address, because `Interface::add` marks it as deprecated.
     is_deprecated: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Removes the iptables rules with which upstream's k0s redirects a virtual address to its proxy.
 //!
-//! Upstream adds a rule at each start, and removes one only at a clean stop. The remaining rules redirect to the machine's own
-//! address, where nothing listens on that port now.
+//! Upstream adds a rule at each start, and removes one only at a clean stop. The remaining rules redirect to the port of
+//! upstream's proxy on the machine's own address, where nothing listens any more.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The sockets of a virtual router: advertisements in both directions, and announcements to the neighbours.
+//! The sockets of a virtual router. They send and receive VRRP advertisements, and announce addresses to the neighbours.
 
 use std::io;
 use std::mem::size_of;
@@ -17,18 +17,18 @@ const GROUP_IPV6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// The traffic class of routing protocols, which switches forward first.
 const NETWORK_CONTROL: u32 = 0xc0;
-/// Enough for 255 IPv6 addresses.
+/// Large enough for an advertisement with 255 IPv6 addresses.
 const PACKET_BYTES_MAX: usize = 4200;
 
 pub struct Link {
     pub interface: Interface,
     /// Address that this machine's advertisements come from.
     pub source: IpAddr,
-    /// Empty for multicast.
+    /// The unicast addresses of the other members. The list is empty for multicast.
     peers: Vec<IpAddr>,
     sender: Socket,
-    /// A raw socket, wrapped in tokio's `UdpSocket`, which works for it. `sender` cannot receive multicast, because it is bound
-    /// to the source address.
+    /// A raw socket, wrapped in tokio's `UdpSocket`, whose methods also work on raw sockets. A second socket is needed because
+    /// `sender` is bound to the source address, and so cannot receive multicast.
     receiver: UdpSocket,
 }
 

@@ -26,7 +26,7 @@ use crate::kubernetes::api_client::readyz;
 use crate::kubernetes::reconcile::Driver;
 use crate::os::accounts::{Account, Accounts};
 
-/// Fast enough that the proxy avoids an unplugged controller by the time that its virtual address has moved.
+/// The probes are so frequent that the proxy avoids an unplugged controller by the time that its virtual address has moved.
 const PACE: Pace =
     Pace { ask_every: Duration::from_millis(500), healthy_within: Duration::from_millis(2500) };
 const LISTEN_AGAIN_AFTER: Duration = Duration::from_secs(5);
@@ -37,14 +37,14 @@ const BACKLOG: i32 = 1024;
 pub async fn follow_readiness(paths: Paths, url: String, readiness: watch::Sender<bool>) -> Infallible {
     let mut probe = readyz(&paths, url);
     loop {
-        // Check for the client certificate first, because a probe without it reports no fault.
+        // Check that the client certificate exists, because a probe without the certificate reports no fault.
         let is_ready = paths.pki("admin.crt").exists() && PACE.is_healthy(&mut probe).await;
         readiness.send_if_modified(|last| std::mem::replace(last, is_ready) != is_ready);
         sleep(PACE.ask_every).await;
     }
 }
 
-/// Reports that no API server answers at a virtual address, although this controller's own is ready.
+/// Reports a problem if no API server answers at a virtual address, although this controller's own API server is ready.
 pub async fn report_silence(
     address: SocketAddr,
     paths: Paths,
@@ -73,7 +73,7 @@ pub async fn run(
     mut is_ready: watch::Receiver<bool>,
     driver: Driver,
 ) -> Infallible {
-    // Let kube-apiserver bind its port first. If the port cannot be shared, the proxy fails and not the API server.
+    // Let kube-apiserver bind its port first. If the port cannot be shared, it is then the proxy that fails, not the API server.
     is_ready.wait_for(|is_ready| *is_ready).await.map(drop).ok();
     let own = join_host_port(spec.api.address, spec.api.port.get());
     let servers = watch::Sender::new(vec![own]);

@@ -1,4 +1,4 @@
-//! Runs one virtual router: gives `election` its packets and timers, and carries out its steps.
+//! Runs one virtual router: passes packets and timer events to `election`, and carries out the steps that `election` returns.
 //!
 //! Invariant: the addresses are released whenever the router ends: on an error, when the link goes down, or when it is dropped.
 
@@ -20,7 +20,7 @@ use crate::config::VirtualRouter;
 use crate::plan::joined;
 
 const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// The addresses are announced to the neighbours with this many advertisements after a claim, because a packet may be lost.
+/// After this machine claims the addresses, it announces them to the neighbours this many times, because a packet may be lost.
 const ANNOUNCEMENTS: u32 = 5;
 /// The minimum time between two claims, so that a flood of packets causes no flood of answers.
 const CLAIMS_APART: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ struct Router<'a> {
     link: Link,
     election: Election,
     advertisement: Advertisement,
-    /// Time of the last claim while this machine holds the addresses.
+    /// The time at which this machine last claimed the addresses. `None` while it does not hold them.
     claimed: Option<Instant>,
     announcements_left: u32,
 }
@@ -184,7 +184,7 @@ impl<'a> Router<'a> {
 impl Drop for Router<'_> {
     fn drop(&mut self) {
         if self.claimed.is_some() {
-            // If these calls fail, the addresses expire by themselves, and the other controllers notice the silence.
+            // If these calls fail, the addresses expire by themselves, and the other controllers notice that advertisements have stopped.
             self.release().ok();
             self.advertisement.priority = LEAVING;
             self.link.send(&self.advertisement).ok();

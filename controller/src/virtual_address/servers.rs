@@ -1,4 +1,4 @@
-//! Gives the proxy the API servers of the cluster. Invariant: its list is never empty, and never has a virtual address.
+//! Gives the proxy the list of the cluster's API servers. Invariant: the list is never empty, and never has a virtual address.
 
 use std::future::ready;
 use std::net::{IpAddr, SocketAddr};

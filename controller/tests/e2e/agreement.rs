@@ -1,4 +1,4 @@
-//! A cluster's security settings and checks hold whichever controller a client connects to, and whichever controllers are running.
+//! A cluster's security settings and checks apply no matter which controller a client connects to, or which controllers run.
 
 use std::fs;
 

@@ -7,7 +7,7 @@ use testkit::node::Cluster;
 use testkit::wait::until;
 
 const POOLS: &str = "ippools.crd.projectcalico.org";
-/// A CRD that upstream's Calico stack may contain, and that ours does not.
+/// A CRD that upstream's Calico manifests may contain, but that our manifests do not.
 const OTHER: &str = "others.crd.projectcalico.org";
 
 #[test]
@@ -53,7 +53,7 @@ fn calico_follows_its_settings_and_keeps_definitions_and_provider() {
     assert_eq!(cluster.kubectl_json(&["get", "crd", POOLS, OTHER]), existing);
 }
 
-/// Installs two CRDs as upstream k0s would, and returns them as the API serves them. Only one keeps its manifest file on this controller.
+/// Installs two CRDs as upstream k0s would, and returns them as the API serves them. Then deletes the manifest file of one CRD.
 fn install_definitions_as_upstream(cluster: &Cluster) -> Value {
     let definition = |name: &str, kind: &str| {
         let schema = json!({"openAPIV3Schema": {"type": "object", "description": "of upstream"}});
@@ -81,7 +81,8 @@ fn install_definitions_as_upstream(cluster: &Cluster) -> Value {
     cluster.kubectl_json(&["get", "crd", POOLS, OTHER])
 }
 
-/// Gives the DaemonSet the same settings in another pod template, as upstream would write it. A restart of k0s must keep that template.
+/// Replaces the DaemonSet's pod template with one that has the same settings, but is written as upstream would write it. A restart
+/// of k0s must keep that template.
 fn pods_of_upstream_stay(cluster: &mut Cluster) {
     const MANIFEST: &str = "k0s.k0sproject.io/last-applied-configuration";
     change(cluster, json!({"network": {"provider": "calico"}}));
@@ -128,7 +129,8 @@ fn variables(container: &Value) -> Vec<String> {
     all.map(|variable| format!("{}={}", text(&variable["name"]), text(&variable["value"]))).collect()
 }
 
-/// Waits until calico-node has the first expected variable, and checks the others. Returns its pod spec and its CNI plugin's settings.
+/// Waits until calico-node has the first expected environment variable, and checks the other variables. Returns calico-node's pod
+/// spec and the settings of its CNI plugin.
 fn node_with(cluster: &Cluster, expected: &[&str]) -> (Value, Value) {
     let pod = until(expected[0], || {
         let pod = workload(cluster, "daemonset/calico-node")["spec"]["template"]["spec"].clone();

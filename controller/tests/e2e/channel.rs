@@ -1,4 +1,4 @@
-//! A controller follows an update channel unattended, and the checks before an upgrade predict what the upgrade would do.
+//! A controller follows an update channel without an operator, and the checks before an upgrade predict what the upgrade would do.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -46,7 +46,7 @@ fn a_channel_retries_keeps_its_window_and_cleans_up_after_a_failure() {
     until_the_plan_says(&cluster, WAITS);
     assert!(!cluster.log().contains("restarting to try"));
 
-    // Fail the Plan before the trial begins, because the rollback of a trial would remove the bundle anyway.
+    // Make the Plan fail before the new release is tried, because a rollback of that trial would remove the image bundle anyway.
     for (name, label) in [("k0s-check-1", "k0s-check-1"), ("k0s-pull-1", "pull")] {
         make_pod(
             &cluster,
@@ -166,7 +166,7 @@ fn a_setting_that_the_emulated_release_lacks_is_refused_before_the_upgrade() {
     give("min-request-timeout: '900'");
     let is_refusal =
         |said: &str| said.contains("too new") && said.contains(&format!("emulate Kubernetes 1.{previous}"));
-    // The command can find that kube-apiserver only through the running controller's `--bin-dir`.
+    // The command can find the modified kube-apiserver only through the running controller's `--bin-dir`.
     let said = error_of(cluster.command(&["upgrade", "--dry-run", k0s().to_str().unwrap()]));
     assert!(is_refusal(&said), "{said}");
     cluster.signal("TERM");
@@ -211,7 +211,7 @@ fn make_pod(cluster: &Cluster, metadata: Value) {
     apply(cluster, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}));
 }
 
-/// Applies an UpdateConfig whose maintenance window opens at every midnight and lasts for `length`.
+/// Applies an UpdateConfig whose maintenance window opens every midnight and lasts for `length`.
 fn follow_channel(cluster: &Cluster, length: &str, commands: &[Value]) {
     let spec = json!({
         "updateServer": format!("file://{}", cluster.dir().display()),
@@ -239,7 +239,7 @@ fn signal_of(cluster: &Cluster, machine: &str) -> Option<Value> {
         .ok()
 }
 
-/// Waits until the leader has signalled a machine, and then reports `phase` on behalf of that machine.
+/// Waits until the leader has sent a machine its upgrade request (signal), and then reports `phase` on behalf of that machine.
 fn report(cluster: &Cluster, machine: &str, phase: &str) {
     let mut signal = until("the signal", || signal_of(cluster, machine));
     signal["status"] = json!({"status": phase});

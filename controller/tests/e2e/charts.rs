@@ -17,7 +17,7 @@ const PASSWORD: &str = "hunter2";
 /// `me:hunter2` as the value of an `Authorization` header.
 pub const LOGIN: &str = "Basic bWU6aHVudGVyMg==";
 
-/// The value `hangs` adds a hook that never finishes, and `broken` adds an object that the API server refuses.
+/// The templates of a chart. The value `hangs` adds a hook that never finishes, and `broken` adds an object that the API server refuses.
 const APP: &str = r#"
 apiVersion: v1
 kind: ConfigMap

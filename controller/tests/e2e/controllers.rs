@@ -38,7 +38,8 @@ const WRITE_MAX: Duration = Duration::from_secs(180);
 /// The number of machines. The last two join only in `make test-long`, and leave again.
 const MACHINES: usize = 5;
 
-/// Each accident has a number, which goes into the names of its writes. Kills of the leader count from 0, and these are the others.
+/// Each accident (a kill, a restart and so on) has a number, which is part of the names of the objects that are written during it.
+/// Kills of the leader are numbered from 0. These constants number the other accidents.
 const CUT_OFF: usize = 1000;
 const NO_POWER: usize = 2000;
 const GROWN: usize = 3000;
@@ -113,8 +114,8 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
             .then_some(())
     });
 
-    // Another controller removes the lost machine. Its replacement is killed twice, each time after starting on an empty disk: before its
-    // first request, and after it was added as a learner. The third start keeps the disk of the second.
+    // Another controller removes the lost machine. The replacement machine starts twice on an empty disk and is killed: first before
+    // its first request, and then after it was added as a learner. Its third start uses the disk of the second start.
     machines[&survivor].k0s(&["etcd", "leave", "--peer-address", &address(lost)]);
     assert_eq!(members(&machines[&survivor]).len(), 2);
     let token = machines[&survivor].k0s(&["token", "create", "--role=controller"]);
@@ -140,8 +141,8 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     let error = error_of(machines[&leaves].controller(&[]));
     assert!(error.contains("this controller has left its cluster"), "{error}");
 
-    // A cluster of two loses its second controller, and thus its majority. The first recovers with `force-new-cluster`. The second already
-    // has that setting when it joins, and must join all the same.
+    // A cluster of two controllers loses the second one, and thus its majority. The first controller recovers with `force-new-cluster`.
+    // The second controller already has that setting when it joins, and must join all the same.
     let forcing = "{type: etcd, etcd: {extraArgs: {force-new-cluster: 'true'}}}";
     machines.get_mut(&dies).unwrap().set_storage(forcing);
     fs::remove_dir_all(machines[&dies].data_dir()).unwrap();
@@ -215,8 +216,8 @@ fn wrong_tokens_are_refused(first: &Cluster, joining: &Cluster) {
     assert!(error.contains("was prepared to join a cluster"), "{error}");
 }
 
-/// Waits until the leader hears from all members. Each connection between two members recovers by itself, so a member can serve
-/// requests before its answers to heartbeats arrive.
+/// Waits until the leader hears from all members. Each connection between two members recovers separately, so a member may already
+/// serve requests before the leader receives its answers to heartbeats.
 pub fn until_healthy(cluster: &Cluster) {
     until("all members to be healthy", || {
         let health = cluster.command(&["etcd", "health"]).output().unwrap();
@@ -414,7 +415,7 @@ fn written_through(
         writes.recv().unwrap();
         // The scope waits for the writer, so the writer must be stopped even if the accident panics.
         let is_over = catch_unwind(AssertUnwindSafe(|| accident(machines))).is_ok();
-        // Count only the writes after the accident. The first of them ends the gap.
+        // Count only the writes after the accident. The first of these writes ends the period without a successful write.
         writes.try_iter().for_each(drop);
         let go_on = is_over && (0..WRITES_AFTER).all(|_| writes.recv_timeout(WRITE_MAX).is_ok());
         stop.store(true, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! A restore and an undo revert the stored objects, but do not revive old operations. The worker runs no pods, and has no images.
+//! A restore and an undo revert the stored objects, but do not resume the operations that old objects describe.
+//! The worker runs no pods, and has no images.
 
 use std::fs;
 use std::process::Output;

@@ -1,4 +1,5 @@
-//! A node with `spec.hardening: cis` shows the evidence that the manual gives for each CIS item. `powers` runs on the same cluster.
+//! On a node with `spec.hardening: cis`, the manual's commands for each CIS item print what the manual says.
+//! The test `powers` runs on the same cluster.
 
 use std::fs;
 

@@ -29,7 +29,8 @@ fn a_new_cluster_undoes_a_deletion_without_any_set_up() {
     let time = jiff::Timestamp::now().to_string();
     cluster.kubectl(&["-n", "shop", "delete", "deployment/web", "configmap/prices", "secret/login"]);
     cluster.kubectl(&["-n", "shop", "label", "service/web", "wrong=1"]);
-    // After two rotations, the key that encrypted the deleted Secret is no longer in the keyring. They take minutes.
+    // After two rotations, the key that encrypted the deleted Secret is no longer in the keyring. The rotations take minutes, so only
+    // `make test-long` runs them.
     for _ in 0..effort::choose(0, 2) {
         cluster.k0s(&["secrets-encrypt", "rotate"]);
     }

@@ -20,8 +20,8 @@ fn a_start_can_be_interrupted() {
     assert_eq!(cluster.process_names(), [""; 0]);
 }
 
-/// k0s writes each file through a temporary file in the same directory. A directory at that temporary path makes the start fail exactly
-/// there. The test then replaces the directory with a half-written file, as a kill would leave it.
+/// k0s writes each file through a temporary file in the same directory. The test puts a directory at that temporary path, so the start
+/// fails exactly at that write. The test then replaces the directory with a half-written file, as a kill would leave it.
 #[test]
 fn a_start_completes_the_pki_files_of_a_killed_start() {
     let cluster = Cluster::new();

@@ -169,7 +169,8 @@ fn its_objects_are_those_of_upstream_but_for_the_documented_ones(cluster: &Clust
 }
 
 fn of_any_machine(object: String) -> String {
-    // The names of these objects end with the machine's name, a random part, or a hash of an identity, a certificate or a template.
+    // The names of these objects end with a variable part: the machine's name, a random text, or the hash of an identity, a certificate
+    // or a template.
     const HASHED: [&str; 8] = [
         "ControlNode <none> ",
         "Lease kube-system apiserver-",

@@ -1,7 +1,8 @@
-//! Walks: sequences of operations on one cluster, while a client writes. The walks of `long::lifecycle` cover every pair of operations.
+//! Runs *walks*: sequences of operations on one cluster, while a client writes. The walks of `long::lifecycle` cover every pair of
+//! operations.
 //!
 //! `route` chooses the steps, `steps` carries them out on the machines of `site`, and `checks` verifies the cluster after each step.
-//! `faults` uses the same machines and checks for operations that fail.
+//! `faults` uses the same machines and checks to test operations that fail.
 
 mod checks;
 mod client;

@@ -17,7 +17,7 @@ use crate::refusals::error_of;
 
 #[test]
 fn a_healthy_first_start_logs_no_warning() {
-    // These warnings are true statements about the machine that runs the test.
+    // These warnings are allowed, because they describe the machine that runs the test.
     const OF_MACHINE: [&str; 3] = ["pre-flight check: ", "the hard limit of open files", "disk: "];
     if !host::is_possible("a_healthy_first_start_logs_no_warning") {
         return;
@@ -34,7 +34,7 @@ fn a_healthy_first_start_logs_no_warning() {
     assert_eq!(Vec::from_iter(log.lines().filter(is_warning)), [] as [&str; 0]);
 }
 
-/// The payload's k0s is a script that runs the k0s under test. Its start then fails, because it finds no Kubernetes programs.
+/// The embedded k0s is a script that runs the k0s under test. The start then fails, because k0s finds no Kubernetes programs.
 #[test]
 fn terminal_shows_each_step_once_and_the_files_keep_the_log() {
     let dir = tempfile::tempdir().unwrap();

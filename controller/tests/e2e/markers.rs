@@ -18,7 +18,7 @@ use crate::charts::apply;
 const MARK: &str = "hush";
 /// Nothing listens on this port of the test's own host.
 const CLOSED: &str = "127.0.0.1:9";
-/// The kinds of objects that k0s writes, except the kinds into which the test itself puts a marker.
+/// The kinds of objects that k0s writes. Kinds into which the test itself puts a marker are left out.
 const KINDS: &str =
     "charts,clusterconfigs,configmaps,controlnodes,daemonsets,deployments,etcdmembers,events,leases,nodes";
 

@@ -90,7 +90,7 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
     every_series_exists_or_is_listed_as_absent();
     assert!(query(r#"k0s_certificate_days_left{file="ca.crt"} > 3600"#).len() == 3);
 
-    // Metrics do not need the API server of their controller.
+    // A controller must serve its metrics even if its API server hangs.
     let api_server = machines[&2].component("kube-apiserver").unwrap().0;
     send("STOP", api_server);
     for path in ["", "/etcd", "/kube-scheduler"] {
@@ -115,7 +115,7 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
     until("the Service of the API to drop it", || has_api_servers(&machines[&1], 2));
 }
 
-/// The series that etcd's monitoring mixin uses, as of kube-prometheus-stack 88.5.3.
+/// The metrics that etcd's monitoring mixin uses, as of kube-prometheus-stack 88.5.3.
 const OF_MIXIN: &str = "
     etcd_disk_backend_commit_duration_seconds_bucket etcd_disk_wal_fsync_duration_seconds_bucket etcd_mvcc_db_total_size_in_bytes
     etcd_mvcc_db_total_size_in_use_in_bytes etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total

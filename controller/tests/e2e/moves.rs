@@ -33,7 +33,8 @@ fn refusal(machine: &Cluster, arguments: &[&str]) -> String {
     stderr(&output)
 }
 
-/// Repeats the move until it succeeds. On a busy machine the controllers may abort a switch, or an election may end the attempt.
+/// Repeats the move until it succeeds. On a busy machine, the controllers may abort the switch to the new storage, or a leader election
+/// may end the attempt.
 pub fn move_to(machine: &Cluster, arguments: &[&str]) {
     until("the move", || {
         let output = command(machine, arguments).output().unwrap();
@@ -211,7 +212,11 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
     fs::write(cluster.config(), fs::read_to_string(cluster.config()).unwrap() + "  hardening: cis\n")
         .unwrap();
     restart(&mut cluster);
-    assert!(cluster.log().contains("does not encrypt Secrets, because this cluster uses the datastore prefix /tenant"));
+    assert!(
+        cluster
+            .log()
+            .contains("does not encrypt Secrets, because this cluster uses the datastore prefix /tenant")
+    );
     assert!(!cluster.wait_until_ready().contains("has moved"));
     assert_eq!(stored(&cluster), before);
 }

@@ -49,7 +49,7 @@ fn conflicting_operations_are_refused_with_a_remedy_that_works() {
     );
 }
 
-/// Returns the operations that `k0s status` shows. The status omits an operation whose record it cannot read quickly.
+/// Returns the operations that `k0s status` shows. The status omits an operation if it cannot read that operation's record quickly.
 fn operations(cluster: &Cluster) -> Vec<String> {
     let status: Value = serde_json::from_str(&cluster.k0s(&["status", "-o", "json"])).unwrap();
     let listed = status["Operations"].as_array().into_iter().flatten();
@@ -64,7 +64,7 @@ fn dry_upgrade(cluster: &Cluster, new: &Path) -> Command {
     cluster.command(&["upgrade", "--dry-run", new.to_str().unwrap()])
 }
 
-/// Runs the command that the refusal quotes and that starts with `beginning`.
+/// Finds the command in the error message `refusal` that starts with `beginning`, and runs it.
 fn follow(cluster: &Cluster, refusal: &str, beginning: &str) {
     let quoted =
         refusal.split('`').find(|part| part.starts_with(beginning)).unwrap_or_else(|| panic!("{refusal}"));
@@ -128,7 +128,7 @@ fn no_second_controller_is_upgraded_without_force(cluster: &Cluster, new: &Path)
 fn no_upgrade_begins_during_a_move(cluster: &Cluster, new: &Path) {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let database = format!("--data-source=postgres://k0s@{}/k0s", silent.local_addr().unwrap());
-    // The move times out on the silent database after a while, so start a new move for each attempt.
+    // The database never answers, so the move times out after a while. Start a new move for each attempt.
     let during_a_move = |mut command: Command| {
         until("a refusal during the move", || {
             let mut moving =

@@ -39,7 +39,7 @@ metadata: {name: a, finalizers: [updateconfig.autopilot.k0sproject.io]}
 spec: {updateServer: 'file:///none', upgradeStrategy: {cron: '0 0 29 2 *'}}
 ";
 
-/// These objects are created twice: as `cold`, which the policy freezes, and as `free`.
+/// These objects are created twice: with the name `cold`, for which the policy denies writes, and with the name `free`.
 const PAIRS: &str = "
 apiVersion: v1
 kind: Node
@@ -109,7 +109,7 @@ const KEPT: [(Write, Option<&str>); 11] = [
     (("definition of UpdateConfig", "crd updateconfigs.autopilot.k0sproject.io", "updateServer"), None),
     (("service k0s-metrics", "-n kube-system endpoints k0s-metrics", "ip: "), Some(r#"{"subsets":null}"#)),
 ];
-/// The parts that get no refused write. The first seven write no object, and the last writes only at the start.
+/// The parts for which this test refuses no write. The first seven write no object, and the last writes only when k0s starts.
 const NOT_REFUSED: [&str; 8] =
     ["relay", "releases", "nodes", "own-keys", "inventory", "ranges", "agreement", "first-configuration"];
 
@@ -171,7 +171,7 @@ fn every_part_reports_a_refused_write_and_retries_it() {
     shown_and_repeated(cluster, &[&kept[..], &[ended]].concat());
     assert!(kubectl(cluster, "-n kube-system get deployment coredns -o yaml").contains("replicas: 7"));
 
-    // The controller writes the record of the Kubernetes version only while it has its lease, so this record needs its own round.
+    // The controller writes the record of the Kubernetes version only while it has its Lease, so test this record separately.
     freeze(cluster);
     let maps = kubectl(cluster, "-n kube-system get configmaps -o name");
     kubectl(

@@ -1,7 +1,7 @@
-//! Nodes run pods, without a registry: one machine with everything, and two workers that their controller cannot reach and
-//! that survive its loss.
+//! Nodes run pods without a registry. One test has a single machine with all roles. The other has two workers, which their
+//! controller cannot connect to, and which keep working when that controller is lost.
 //!
-//! Each k0s has a host of its own. There is no way from there to the internet, so all images come from the bundles.
+//! Each k0s runs on its own isolated host. The hosts cannot reach the internet, so all images come from image bundles.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -62,19 +62,20 @@ spec:
     livenessProbe: {exec: {command: [test, '!', -e, /broken]}, periodSeconds: 1, timeoutSeconds: 60, failureThreshold: 1}
 ";
 const PAGE: &str = "hello from a ConfigMap";
-/// A user's part of containerd's configuration.
+/// A drop-in file with a user's additions to containerd's configuration.
 const DROP_IN: &str = "/etc/k0s/containerd.d/test.toml";
 const WITHOUT_CRI: &str = r#"version = 3
 [plugins."io.containerd.cri.v1.runtime".containerd]
 default_runtime_name = "nvidia""#;
-/// Things whose names are like those of k0s, and which a reset must leave.
+/// Creates a user's network interface and files with names similar to those that k0s uses. `k0s reset` must not remove them.
 const OF_THE_USER: &str = "
     ip link add tun-office type bridge
     mkdir -p /var/lib/cni/networks/nerdctl /var/lib/cni/results
     touch /var/lib/cni/networks/nerdctl/10.4.0.2 /var/lib/cni/results/nerdctl-1-eth0
 ";
 
-/// Prints 3 if a bridge has a fixed address although the network of its first pod was incomplete (NET_ADDR_SET in linux/netdevice.h).
+/// Makes the network setup of a bridge's first pod fail. Prints 3 (`NET_ADDR_SET` in linux/netdevice.h) if the bridge has a fixed
+/// MAC address all the same.
 const FIRST_POD_FAILS: &str = r#"
     unshare --mount --net sh -c '
         ip netns add first
@@ -98,9 +99,9 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
         give_pods_ipv6_addresses(&cluster);
     }
     cluster.host().run(OF_THE_USER);
-    // Like a machine without a network, it has no name server that CoreDNS could ask.
+    // Like a machine without a network, the host has no DNS server that CoreDNS could forward to.
     cluster.host().run("echo 'nameserver 127.0.0.1' >/etc/resolv.conf");
-    // It has no default route either, a proxy that knows nothing of the cluster, and a drop-in that takes CRI from containerd.
+    // The host also has no default route, an HTTPS proxy that cannot reach the cluster, and a drop-in that breaks containerd's CRI.
     cluster.host().run("ip route delete default");
     cluster.set_variable("HTTPS_PROXY", "http://127.0.0.1:9");
     let before = traces(&cluster);
@@ -112,7 +113,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     cluster.wait_until_up();
     apply(&cluster, &new_pod("first"));
     a_new_pod_runs(&cluster, "first", started);
-    // Either would cost the first pod seconds.
+    // A missing pod IP range, or a request for the kubelet's client certificate, would delay the first pod by seconds.
     assert!(!cluster.log().contains("no IP ranges specified"), "{}", cluster.log());
     assert!(!cluster.kubectl(&["get", "csr"]).contains("kube-apiserver-client-kubelet"));
     until("k0s to reach the API as the kubelet does", || {
@@ -142,7 +143,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     let image = images.lines().find(|line| line.starts_with("k0s.test/tools:1 ")).unwrap();
     assert!(image.contains("io.cri-containerd.pinned=pinned"), "{image}");
 
-    // containerd follows its configuration while the next pods start.
+    // containerd must restart with its changed configuration while the next pods start.
     let containerd = cluster.component("containerd").unwrap().0;
     cluster.host().run(&format!("echo 'version = 3' >{DROP_IN}"));
     cluster.kubectl(&["set", "env", "deployment/web", "RELEASE=2"]);
@@ -154,7 +155,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     until("the drop-in to be no problem any more", || {
         (!cluster.k0s(&["status"]).contains(DROP_IN)).then_some(())
     });
-    // The kubelet needs a moment to connect to it again.
+    // The kubelet needs a moment to reconnect to containerd.
     until("a command to run in an updated pod", || {
         let ran = cluster.try_kubectl(&["exec", "deploy/web", "--", "sh", "-c", "echo $RELEASE"]);
         (ran.stdout == b"2\n").then_some(())
@@ -168,7 +169,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     assert!(images.split(' ').all(|image| image.starts_with("k0s-rs.invalid/")), "{images}");
     system_pods_share_a_shim_that_outlives_each(&cluster);
     the_node_reports_deprecations(&cluster);
-    // To nodes in other subnets.
+    // This routing rule leads to nodes in other subnets.
     assert!(cluster.host().run("ip rule").contains("lookup 77"));
     assert!(cluster.host().run("CNI_COMMAND=VERSION /opt/cni/bin/macvlan").contains("supportedVersions"));
     assert_eq!(cluster.host().run(FIRST_POD_FAILS), "3\n");
@@ -180,7 +181,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     lost_rules_of_the_packet_filter_come_back(&cluster);
     crate::check::it_passes_and_leaves_nothing(&cluster);
 
-    // Pods do not notice that k0s is gone, and the next one finds them.
+    // Pods keep running when k0s is killed, and the restarted k0s finds them.
     let running = until("all containers to be ready", || {
         Some(containers(&cluster, "")).filter(|found| found.iter().all(|container| container.is_ready))
     });
@@ -192,7 +193,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     cluster.wait_until_up();
     apply(&cluster, &new_pod("second"));
     a_new_pod_runs(&cluster, "second", started);
-    // A new kubelet reports a container as not ready until it has probed it, and it may do so late.
+    // A restarted kubelet reports a container as not ready until it has probed the container, and that probe may come late.
     until("the same containers to be ready", || {
         let mut found = containers(&cluster, "");
         found.retain(|container| container.pod != "default/second");
@@ -226,7 +227,7 @@ fn lost_rules_of_the_packet_filter_come_back(cluster: &Cluster) {
     until("the rules of the new kube-router", masquerades);
     cluster.wait_until_ready();
     nat("-F POSTROUTING");
-    // The status makes the node look at once.
+    // A status request makes the node check its rules at once.
     cluster.k0s(&["status"]);
     until("the loss to be noticed", || {
         cluster.log().contains("has lost the rules of kube-router").then_some(())
@@ -241,7 +242,7 @@ fn new_pod(name: &str) -> String {
     )
 }
 
-/// Waits for the pod, and prints the time since the start of k0s: docs/internals/testing.md has it.
+/// Waits for the pod, and prints the time since the start of k0s. docs/internals/testing.md quotes that time.
 fn a_new_pod_runs(cluster: &Cluster, name: &str, started: Instant) {
     cluster.kubectl(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=240s"]);
     eprintln!("the {name} start of k0s runs a new pod after {:.1?}", started.elapsed());
@@ -304,7 +305,7 @@ signal.pause()' >/dev/null 2>&1 &
     cat /run/listens
     echo $!
 ";
-/// Settings of a node that its pods do not notice.
+/// Settings of a node that do not affect the test's pods.
 const NODE_FLAGS: [&str; 3] = [
     "--labels=example.com/rack=7",
     "--taints=example.com/slow=yes:PreferNoSchedule",
@@ -354,7 +355,7 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     apply(&controller, ACROSS);
     controller.kubectl(&["wait", "--for=condition=Ready", "pods", "--all", "--timeout=240s"]);
     workers[1].wait_until_ready();
-    // Without a way to a registry, each attempt would cost half a minute.
+    // No image may be pulled. No registry is reachable, so each attempt to pull would cost half a minute.
     assert_eq!(controller.kubectl(&["get", "events", "-A", "--field-selector=reason=Pulling"]), "");
     let node = controller.kubectl_json(&["get", "node", "worker-1"]);
     assert_eq!(node["metadata"]["labels"]["example.com/rack"], "7");
@@ -396,9 +397,9 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     crate::support_bundle::no_secret_of_a_cluster_is_in_it(&controller, &workers[0], &token);
     crate::upgrade::only_a_plan_gives_a_node_a_file(&controller, "worker-2");
 
-    // It has joined, so it needs no token any more.
+    // This worker has joined, so it needs no token any more.
     workers[0].arguments = own_flags.into();
-    // Whichever k0s is killed, the pods stay. `make test` checks this on one machine.
+    // Pods keep running when a controller's or a worker's k0s is killed. `make test` checks this only in the test with one machine.
     if effort::is_long() {
         let running = until("all containers to be ready", || {
             Some(containers(&controller, "")).filter(|found| found.iter().all(|container| container.is_ready))
@@ -411,7 +412,7 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
         controller.wait_until_up();
         workers[0].wait_until_up();
         until("a pod to reach one on another node again", || reaches(&controller, "stranger").then_some(()));
-        // Agents of konnectivity are not ready while they look for their server.
+        // The konnectivity agents are not ready until they have reconnected to their server.
         until("the same containers to be ready", || (containers(&controller, "") == running).then_some(()));
     }
     let controllers: Vec<Cluster> = match effort::is_long() {
@@ -424,7 +425,8 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     a_reset_removes_the_ways_to_other_nodes(&mut workers[1]);
 }
 
-/// In `make test-long` its token names the controller that is gone. It has not rebooted, so its bridge and its pods have addresses of the old node's range.
+/// The worker has not rebooted, so its bridge and its pods still have addresses from the pod CIDR of its old Node.
+/// In `make test-long`, the worker's join token also names a controller that no longer exists.
 fn a_renamed_worker_joins_again(controller: &Cluster, worker: &mut Cluster) {
     worker.kill();
     worker.host().run("hostname renamed");
@@ -445,7 +447,7 @@ fn a_renamed_worker_joins_again(controller: &Cluster, worker: &mut Cluster) {
     });
 }
 
-/// Two more controllers join, one of them with pods, and the first one is killed. The configuration says nothing about
+/// Two more controllers join, and one of them runs pods. Then the first controller is killed. The configuration has no setting for
 /// load balancing.
 fn workers_survive_the_controller_that_they_joined_through(
     network: &Network,
@@ -458,7 +460,7 @@ fn workers_survive_the_controller_that_they_joined_through(
         other.has_konnectivity = true;
         other.use_default_storage();
         other.arguments.push(token.trim().to_owned());
-        // The API servers of a cluster have the same port.
+        // All API servers of a cluster must use the same port.
         fs::copy(first.config(), other.config()).unwrap();
         other
     });
@@ -484,7 +486,7 @@ fn workers_survive_the_controller_that_they_joined_through(
     });
     first.kubectl(&["rollout", "status", "-n", "kube-system", "daemonset/kube-proxy", "--timeout=240s"]);
 
-    // It still accepts connections.
+    // Pause the API server. It still accepts connections, but does not answer.
     testkit::node::send(
         "STOP",
         first.processes().into_iter().find(|(_, name)| name == "kube-apiserver").unwrap().0,
@@ -501,7 +503,7 @@ fn workers_survive_the_controller_that_they_joined_through(
     let node_port = format!("{}:30081", workers[1].host().address);
     until("kube-proxy to follow the change", || workers[0].host().page(&node_port));
 
-    // After a takeover, a pod of upstream's k0s has the port that services need, until the kubelet ends it.
+    // After an upgrade from upstream's k0s, an old pod holds the port of the node-local load balancer until the kubelet stops that pod.
     let worker = &mut workers[0];
     worker.kill();
     let holder = worker.host().run(HOLDS_PORT);
@@ -526,7 +528,7 @@ fn a_reset_removes_the_ways_to_other_nodes(worker: &mut Cluster) {
     assert!(!left.contains(pods_of_other_nodes) && !left.contains("kube-"), "{left}");
 }
 
-/// New connections end at the controller's own interface, except those of its datastore. Answers to others leave it.
+/// Blocks the controller's outgoing TCP connections, except those of its datastore. The controller still answers incoming connections.
 fn connect_to_no_other_host(controller: &Host) {
     let iptables = bin_dir().join("xtables-nft-multi");
     controller.run(&format!(
@@ -538,14 +540,14 @@ fn connect_to_no_other_host(controller: &Host) {
 pub fn apply(cluster: &Cluster, objects: &str) {
     let file = cluster.dir().join("objects.yaml");
     fs::write(&file, objects).unwrap();
-    // A new cluster refuses pods until it has made the account that they run with.
+    // A new cluster refuses pods until it has created their ServiceAccount.
     until("the objects to be accepted", || {
         cluster.try_kubectl(&["apply", "-f", file.to_str().unwrap()]).status.success().then_some(())
     });
 }
 
 fn system_pods_share_a_shim_that_outlives_each(cluster: &Cluster) {
-    // The process of its container has the shim as its parent.
+    // The parent of a container's process is the container's shim.
     let shim = |program: &str| cluster.host().run(&format!("ps -o ppid= -p $(pgrep -of '^{program}')"));
     let shared = shim("/coredns");
     assert_ne!(shim("httpd"), shared, "pods of users have shims of their own");
@@ -556,7 +558,7 @@ fn system_pods_share_a_shim_that_outlives_each(cluster: &Cluster) {
     };
     everything_is_ready(cluster, 4);
     let before = others();
-    // The first pods of a node. The shim was started for one of them.
+    // These are the first pods of a node, so the shared shim was started for one of them.
     let first = ["-n", "kube-system", "-l", "k8s-app in (kube-proxy, kube-router)"];
     cluster.kubectl(&[&["delete", "pods"], &first[..]].concat());
     everything_is_ready(cluster, 4);
@@ -567,7 +569,7 @@ fn system_pods_share_a_shim_that_outlives_each(cluster: &Cluster) {
     }
 }
 
-/// A host with cgroups of version 1 has at least one.
+/// On a host with cgroups v1, containerd reports at least one deprecation.
 fn the_node_reports_deprecations(cluster: &Cluster) {
     let listed = run(cluster.command(&["ctr"]).args(["deprecations", "list"]));
     let deprecations = listed.lines().filter(|line| line.starts_with("io.containerd.deprecation/")).count();
@@ -582,7 +584,7 @@ fn the_node_reports_deprecations(cluster: &Cluster) {
     });
 }
 
-/// By a kubectl on this machine, where the port is.
+/// Runs kubectl on the test machine instead of the cluster's host, so that the test can reach the forwarded port.
 fn a_port_is_forwarded(cluster: &Cluster) {
     let kubeconfig = cluster.dir().join("admin.conf");
     fs::write(&kubeconfig, cluster.k0s(&["kubeconfig", "admin"])).unwrap();
@@ -601,7 +603,7 @@ fn a_port_is_forwarded(cluster: &Cluster) {
     forward.wait().unwrap();
 }
 
-/// Waits until `pods` system pods and all others are ready.
+/// Waits until `kube-system` has `pods` pods, and the pods of all namespaces are ready.
 fn everything_is_ready(cluster: &Cluster, pods: usize) {
     until("all pods to be ready", || {
         let found = containers(cluster, "");
@@ -618,7 +620,8 @@ struct Container {
     is_ready: bool,
 }
 
-/// Containers of all pods whose name begins with `name`. Deleted pods are left out: the API lists them until the kubelet has cleaned up.
+/// Returns the containers of all pods whose name begins with `name`. Deleted pods are left out, because the API lists them until the
+/// kubelet has cleaned up.
 fn containers(cluster: &Cluster, name: &str) -> Vec<Container> {
     let pods = cluster.kubectl_json(&["get", "pods", "-A"]);
     let mut found = Vec::new();
@@ -640,9 +643,9 @@ fn containers(cluster: &Cluster, name: &str) -> Vec<Container> {
     found
 }
 
-/// Everything that pods leave on a host outside of k0s's directories.
+/// Lists everything that pods can leave behind on a host outside of k0s's directories.
 fn traces(cluster: &Cluster) -> String {
-    // An empty table cannot be told from one that was never used.
+    // Leave out empty iptables tables, so that a table without rules looks the same as a table that was never used.
     let iptables = ["nft", "legacy"].map(|kind| {
         let program = bin_dir().join(format!("xtables-{kind}-multi"));
         format!(
@@ -650,7 +653,8 @@ fn traces(cluster: &Cluster) -> String {
             program.display()
         )
     });
-    // The host has inherited the disks and networks of tests that ran at its start. They vanish when those tests end.
+    // The host has inherited the mounts of other tests that were running when it started. Ignore those mounts, because they vanish when
+    // those tests end.
     let mounts = "cut -d' ' -f5 /proc/self/mountinfo | grep -vE '^/run/netns/k0s[0-9]|/k0s-test-[^/]*/disk$'";
     let seen = cluster.host().run(&format!(
         "ls /sys/class/net; ip rule; ip route; {mounts} | sort; find /sys/fs/cgroup -type d | sort
@@ -661,14 +665,15 @@ fn traces(cluster: &Cluster) -> String {
     for directory in ["etc", "opt", "usr", "var"] {
         list(&cluster.dir().join("host").join(directory), &Path::new("/").join(directory), &mut files);
     }
-    // Control planes of other tests, and the containerd that builds images, make these directories on this machine, at any time.
+    // Ignore these directories. The control planes of other tests, and the containerd that builds images, can create them at any time.
     let of_others = ["/usr/libexec/kubernetes", "/opt/containerd"];
     files.retain(|file| file != "/etc/k0s" && !of_others.iter().any(|directory| file.starts_with(directory)));
     files.sort();
     format!("{seen}{}", files.join("\n"))
 }
 
-/// Adds the files that the host has written or deleted. They are in `written`, and `original` is the same directory of this machine.
+/// Adds the files that the host has written or deleted to `files`. `written` is the directory of the host's overlay that has these
+/// changes, and `original` is the corresponding directory of the test machine.
 fn list(written: &Path, original: &Path, files: &mut Vec<String>) {
     for entry in fs::read_dir(written).unwrap() {
         let entry = entry.unwrap();

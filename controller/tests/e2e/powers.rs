@@ -16,7 +16,7 @@ const CORE: &str = "/api/v1/namespaces/kube-system";
 const HELM: &str = "/apis/helm.k0sproject.io/v1beta1/namespaces/kube-system";
 const AUTOPILOT: &str = "/apis/autopilot.k0sproject.io/v1beta2";
 
-/// Returns each column of the table, with curl's arguments for the requests that need that permission.
+/// Returns each column of the table, which is one permission, with curl's arguments for the requests that need that permission.
 fn probes(cluster: &Cluster) -> Vec<(&'static str, Vec<String>)> {
     let api = format!("https://127.0.0.1:{}", cluster.port);
     let create = |kind: &str| format!("-HContent-Type:application/json -d{{}} {api}{kind}?dryRun=All");

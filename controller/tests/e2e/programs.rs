@@ -89,7 +89,8 @@ fn k0s_follows_the_release_of_its_programs_and_refuses_one_that_does_not_fit_the
     let restored = Cluster::new();
     let restore =
         || restored.command(&["restore", backup.to_str().unwrap(), "--config-out=/dev/null", &bin_dir]);
-    for (version, way_out) in [("1.34.9", "cannot be downgraded"), ("1.37.0", "run 1.36 on all controllers first")]
+    for (version, way_out) in
+        [("1.34.9", "cannot be downgraded"), ("1.37.0", "run 1.36 on all controllers first")]
     {
         release(version);
         for error in [error_of(cluster.controller(&[])), error_of(restore())] {
@@ -112,7 +113,7 @@ fn k0s_follows_the_release_of_its_programs_and_refuses_one_that_does_not_fit_the
     release("1.35.2");
     assert!(error_of(cluster.controller(&[])).contains("data is of Kubernetes 1.36"));
 
-    // k0s checks the version of data that it has not used yet before it changes that data, as it does for the data of upstream k0s.
+    // On data that it has not used before, such as upstream's or restored data, k0s checks the Kubernetes version before it changes anything.
     release("1.37.0");
     assert!(error_of(restored.controller(&[&bin_dir])).contains("data is of Kubernetes 1.35"));
     assert!(!restored.data_dir().join("datastore").exists());

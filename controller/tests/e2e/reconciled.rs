@@ -1,4 +1,5 @@
-//! Objects that k0s reconciles in the API: permissions and settings of workers, stacks, and the dynamic configuration.
+//! Objects that k0s reconciles in the API: permissions and settings of workers, directories of manifests (stacks), and the dynamic
+//! configuration.
 
 use std::fs;
 use std::io::Write;
@@ -30,7 +31,7 @@ fn a_controller_reconciles_stacks_nodes_and_the_dynamic_configuration() {
     a_kubelet_joins(&cluster);
     a_stack_follows_its_files(&cluster, &manifests);
     stacks_share_objects_and_take_what_kubectl_takes(&cluster, &manifests);
-    // This step comes late: the first node adds metrics-server, which cannot run here, and Kubernetes then deletes no namespace.
+    // This step must come late. The first node adds metrics-server, which cannot run here, and Kubernetes then cannot delete namespaces.
     nodes_get_their_role_and_more_of_them_more_dns(&cluster);
     changes_of_the_configuration_are_applied_and_mistakes_reported(&cluster);
     make_a_kind_that_cannot_be_listed(&cluster);
@@ -40,7 +41,7 @@ fn a_controller_reconciles_stacks_nodes_and_the_dynamic_configuration() {
     cluster.arguments.push("--disable-components=coredns,kube-proxy".to_owned());
     cluster.start();
     cluster.wait_until_up();
-    // The first run has released its lease, or the same controller still holds it, so k0s need not wait for the lease to expire.
+    // The previous run of k0s has released its Lease, or this same controller still holds the Lease, so k0s need not wait for it to expire.
     until("objects of disabled components to be deleted", || {
         let left = cluster.kubectl(&["-n", "kube-system", "get", "deployments,daemonsets", "-o", "name"]);
         (!left.contains("coredns") && !left.contains("kube-proxy")).then_some(())
@@ -289,7 +290,7 @@ fn stacks_share_objects_and_take_what_kubectl_takes(cluster: &Cluster, manifests
     has("secret/s", stack, "web");
     has("podtemplate/app", ".metadata.uid", &uid);
 
-    // An object that is put back while it is being deleted is created again.
+    // If an object returns to the manifests while Kubernetes is still deleting it, k0s creates the object again.
     write(&web, &app("{name: A}"));
     logged(cluster, "deleted Secret shared/s");
     write(&web, &(app("{name: A}") + &settings("c: x")));
@@ -373,7 +374,7 @@ fn changes_of_the_configuration_are_applied_and_mistakes_reported(cluster: &Clus
     });
     assert_eq!(["kube-apiserver", "kube-controller-manager"].map(pid), before[..2]);
 
-    // Only kube-scheduler itself can detect this wrong flag. k0s then runs it with its previous settings again.
+    // Only kube-scheduler itself can detect this wrong flag. k0s then restarts kube-scheduler with the previous settings.
     change(r#"{"scheduler":{"extraArgs":{"v":"2","no-such-flag":"1"}}}"#);
     reported("unknown flag: --no-such-flag");
     until("the scheduler to run again", || (cluster.component("kube-scheduler")?.2 == "ready").then_some(()));

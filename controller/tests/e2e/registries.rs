@@ -15,7 +15,7 @@ pub const PASSWORD: &str = "hush:of-registry";
 const HTPASSWD: &str = "edge:$2b$04$abcdefghijklmnopqrstuuAoWhP.nTF3OHY1L5dZSkpE7WD4vBXUq";
 const HOST: &str = "127.0.0.1:5000";
 
-/// The registry runs on the worker's loopback, with the certificate of the API server.
+/// The registry listens on the worker's loopback interface, and uses the certificate of the API server.
 pub fn a_node_follows_the_setting_without_a_restart(controller: &Cluster, worker: &Cluster, node: &str) {
     let is_installed = Command::new("docker-registry").arg("--version").output().is_ok();
     if !requirement::is_met(is_installed, "docker-registry", "a_node_follows_the_setting_without_a_restart") {
@@ -47,7 +47,7 @@ pub fn a_node_follows_the_setting_without_a_restart(controller: &Cluster, worker
     };
     let pull = |name: &str, host: &str, expected: &str| {
         let container = json!({"name": "a", "image": format!("{host}/tools:1"), "imagePullPolicy": "Always", "command": ["sleep", "0"]});
-        // Each pod names a pull Secret with its own name, but only the Secret `team` exists.
+        // Each pod refers to a pull Secret that has the same name as the pod, but only the Secret `team` exists.
         let own = json!([{"name": name}]);
         let spec = json!({"nodeName": node, "restartPolicy": "Never", "containers": [container], "imagePullSecrets": own});
         apply(

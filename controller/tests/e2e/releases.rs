@@ -14,7 +14,7 @@ use testkit::wait::until;
 
 use crate::upgrade::{platforms, sha256};
 
-/// The name of a program, and a script that a bad release runs before that program.
+/// The name of a program, and a script that a broken release runs before it starts that program.
 pub type Defect = (&'static str, &'static str);
 
 pub const NO_PODS: Defect =

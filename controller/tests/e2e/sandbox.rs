@@ -65,7 +65,7 @@ fn an_ordinary_user_gets_real_controllers_and_nothing_is_left_behind() {
         BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap()
     };
 
-    // Run two sandboxes at the same time. The command in the second starts a detached child, which must be stopped, too.
+    // Run two sandboxes at the same time. The command in the second sandbox starts a detached child, which must be stopped, too.
     let mut foreground = sandbox(&[]).spawn().unwrap();
     let mut killed = sandbox(&["sh", "-c", "setsid sleep 1000 & echo $PPID; wait"]).spawn().unwrap();
     let kubeconfig = first_line(&mut foreground);

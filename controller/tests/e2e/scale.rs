@@ -55,7 +55,7 @@ fn the_controller_reads_little_for_each_worker_and_nothing_while_a_plan_waits() 
     assert!(reads("rotation", "nodes") + reads("rotation", "pods") < WORKERS as f64, "{costs:#?}");
 }
 
-/// Runs each activity once with this many workers.
+/// Runs each activity (join, Plan and rotation) once with this many workers.
 pub fn measure(size: usize) -> BTreeMap<&'static str, Cost> {
     let metrics_port = testkit::ports::free_address().port();
     let cluster = start(metrics_port);
@@ -157,7 +157,7 @@ impl Bench {
         self.cluster.kubectl(&["create", "-f", file.to_str().unwrap()]);
     }
 
-    /// Waits until this many workers have reached the step. It fails only if the workers stop making progress.
+    /// Waits until `wanted` workers have reached `step`. The wait fails only if the workers stop making progress.
     async fn await_all(&self, step: &str, wanted: usize) {
         while self.workers.count(step) < wanted {
             let before = self.workers.count("");

@@ -134,7 +134,7 @@ fn objects_and_the_whole_cluster_are_restored_from_a_backup_target() {
     assert!(status.contains("Encryption: enabled") && status.contains("in clear text: 0"), "{status}");
     assert!(cluster.k0s(&["status"]).contains("Backup lag: "));
 
-    // After a kill, the continuous backup resumes its series without a new archive.
+    // After a kill, the continuous backup continues its sequence of files, and takes no new full archive.
     let archives = files(&target);
     cluster.kubectl(&[
         "-n",
@@ -166,7 +166,7 @@ fn objects_and_the_whole_cluster_are_restored_from_a_backup_target() {
     assert!(history(&cluster, &["diff", "--since", "1d", "--to", &time]).contains("\n+kind: Service"));
     assert!(!history(&cluster, &["show", "--at-revision", &whole]).contains(PASSWORD));
     let shown = history(&cluster, &["show", "--at", &time, "--show-secrets"]);
-    // The official Kubernetes programs do not include k0s-decode. The output must be the same without it.
+    // The official Kubernetes programs do not include k0s-decode. The output must be the same without k0s-decode.
     std::os::unix::fs::symlink(
         testkit::programs::upstream("kube-apiserver"),
         cluster.dir().join("kube-apiserver"),
@@ -270,7 +270,7 @@ fn a_backup_has_the_files_that_the_configuration_names_and_the_end_of_a_plan() {
     cluster.wait_until_up();
     cluster.kubectl(&["create", "secret", "generic", "login", "--from-literal=password=hunter2"]);
 
-    // The status, the drill and the restore name the file that does not exist.
+    // `k0s status`, `k0s backup drill` and `k0s restore` must each name the missing file.
     let lack = format!("the backup lacks {OF_SCHEDULER}, which spec.scheduler.extraArgs[config] names");
     until_status(&cluster, &lack);
     cluster.k0s(&["backup", "now"]);

@@ -158,7 +158,7 @@ fn a_worker_is_a_service(machine: &Machine) {
 
     machine.calls();
     machine.k0s(&format!("stop {directories}"));
-    // The worker makes the second call, because it stops its pods only if the machine is shutting down.
+    // The worker itself calls `is-system-running`, because it stops its pods only if the machine is shutting down.
     assert_eq!(machine.calls(), "stop k0sworker\nis-system-running\n");
 }
 

@@ -1,5 +1,5 @@
-//! Every command on a controller, a witness and a worker, with k0s running, starting, stopped and not installed, as root and as
-//! another user. The answer must name the situation, and the commands that it recommends must work.
+//! Runs every command in every *situation*: on a controller, a witness and a worker, with k0s running, starting, stopped and not
+//! installed, and as root and as another user. Each error must describe the situation, and the commands that it recommends must work.
 
 use std::cell::RefCell;
 use std::fs;
@@ -14,9 +14,9 @@ use testkit::wait::until;
 use crate::service::SYSTEMCTL;
 use crate::upgrade::broken;
 
-/// These commands succeed in every situation, for every user.
+/// These commands succeed on every machine, for every user, and whether or not k0s runs.
 const ANYWHERE: [&str; 4] = ["version", "completion bash", "config create", "airgap list-images"];
-/// These commands succeed in every situation, and need the kubectl program.
+/// These commands succeed whether or not k0s runs, on every machine, but they need the kubectl program.
 const OFFLINE_KUBECTL: [&str; 4] = [
     "kubectl version --client",
     "kubectl completion bash",
@@ -62,7 +62,7 @@ const CLUSTER_REFUSES: [(&str, &str); 10] = [
     ("secrets-encrypt disable", "Secrets are not encrypted"),
     ("secrets-encrypt rotate", "Secrets are not encrypted"),
 ];
-/// These commands need a backup target or the local history, and no machine of this test has a target.
+/// These commands need a backup target or the local history. No machine of this test has a backup target.
 const BACKUPS: [&str; 11] = [
     "backup adopt",
     "backup drill",
@@ -76,7 +76,7 @@ const BACKUPS: [&str; 11] = [
     "history show cm/a",
     "history undo cm/a --at=now",
 ];
-/// These commands are tested one by one, because their output depends on the role or because they change the situation.
+/// These commands are tested one by one, because their output depends on the role or because they change the machine's state.
 const SEPARATE: [&str; 9] = [
     "config validate",
     "controller",
@@ -88,7 +88,7 @@ const SEPARATE: [&str; 9] = [
     "stop",
     "upgrade",
 ];
-/// These commands do the same in every situation, or remove and install k0s. Other tests run them.
+/// Other tests run these commands. They either behave the same on every machine and in every state, or remove and install k0s.
 const TESTED_ELSEWHERE: [&str; 11] = [
     "airgap bundle-artifacts",
     "certificate accept-ca",
@@ -342,7 +342,7 @@ impl Machine {
         self.0.start();
     }
 
-    /// Resumes a k0s that was paused with SIGSTOP. Its parent, nsenter, has paused itself with its child, and must be resumed, too.
+    /// Resumes a k0s that was paused with SIGSTOP. Its parent, nsenter, pauses itself when its child is paused, and must be resumed, too.
     fn resume(&self) {
         let status = fs::read_to_string(format!("/proc/{}/status", self.0.pid())).unwrap();
         let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap();
@@ -379,7 +379,7 @@ impl Machine {
         self.try_shell(&format!("exec 2>&1; {script}")).unwrap_or_else(|error| panic!("{script}: {error}"))
     }
 
-    /// Returns the command line of k0s with this machine's directories, unless the command has no flags for them.
+    /// Returns the k0s command line for `line`. Adds the flags for this machine's directories if the command has such flags.
     fn line(&self, line: &str) -> String {
         let has_flags = !["version", "completion bash"].contains(&line);
         format!("k0s {line}{}", if has_flags { self.flags() } else { String::new() })
@@ -403,7 +403,7 @@ impl Machine {
         self.1.borrow_mut().extend(errors);
     }
 
-    /// Checks that each command fails with this text, and that it names no other situation.
+    /// Checks that each command fails with this text, and that its error describes no other role or state of the machine.
     fn fails(&self, lines: &[&str], text: &str) {
         self.fails_as("", lines, text);
     }

@@ -72,7 +72,7 @@ fn the_data_of_a_real_etcd_is_taken_over_only_after_a_clean_stop() {
         command.args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)]);
         command.args(["--listen-peer-urls", &url(peer), "--initial-advertise-peer-urls", &url(peer)]);
         command.arg(format!("--initial-cluster=default={}", url(peer)));
-        // With these flags etcd writes its database only when it is stopped. It still writes its WAL at once.
+        // With these flags, etcd writes its database only when it is stopped. etcd still writes its WAL at once.
         command.args(["--backend-batch-interval=1h", "--backend-batch-limit=100000000"]);
         Process::start(&mut command, &cluster.dir().join("etcd.log"))
     };

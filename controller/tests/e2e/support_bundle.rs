@@ -10,7 +10,7 @@ use serde_json::json;
 use testkit::node::Cluster;
 use testkit::process::run;
 
-/// A part of every planted password.
+/// Every password that the test plants contains this word.
 const MARK: &str = "hush";
 
 /// Logs the secrets, and checks that a new support bundle has none of them. Returns the names and contents of the bundle's files.
@@ -86,7 +86,7 @@ pub fn no_secret_of_a_cluster_is_in_it(controller: &Cluster, worker: &Cluster, t
         controller,
         &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "planted"}, "spec": spec}),
     );
-    // The pod need not run. Once the kubelet has reported on it, the node may read its Secret.
+    // The pod need not run. Once the kubelet has reported the pod's status, the node may read the pod's Secret.
     controller.kubectl(&["wait", "pod/planted", "--for=condition=Initialized", "--timeout=240s"]);
     let planted =
         [token.trim(), "hush-of-a-drop-in", "hush-of-a-secret", "hush-of-a-line"].map(str::to_owned);

@@ -43,7 +43,7 @@ fn kine(program: &Path, database: &Path, socket: &Path, more: &[&str]) -> Comman
     command
         .arg(format!("--endpoint=sqlite://{}?_journal=WAL&cache=shared", database.display()))
         .arg(format!("--listen-address=unix://{}", socket.display()))
-        // An idle watch resumes from its last progress notification, so these must be more frequent than compactions.
+        // An idle watch resumes from its last progress notification, so the notifications must be more frequent than compactions.
         .args(["--metrics-bind-address=0", "--watch-progress-notify-interval=1s"])
         .args(more);
     command
@@ -71,7 +71,7 @@ fn kube_apiserver(cluster: &Cluster, socket: &Path) -> Command {
     command
 }
 
-/// Copies the WAL, too, because kine leaves it behind when it is stopped.
+/// Copies kine's database with its WAL, because kine leaves the WAL behind when it is stopped.
 fn copy_database(from: &Path, to: &Path) {
     for suffix in ["", "-wal"] {
         let beside = |path: &Path| PathBuf::from(format!("{}{suffix}", path.display()));
@@ -128,7 +128,7 @@ fn watch_path(from: &str) -> String {
     format!("/api/v1/namespaces/default/configmaps?watch=1&resourceVersion={from}")
 }
 
-/// The events of a watch: type and name of each, and its resource version.
+/// Parses the output of a watch. Returns the type and object name of each event, with its resource version.
 fn delivered(output: &str) -> Vec<(String, u64)> {
     // The last line may be half written.
     let lines = output.rsplit_once('\n').map_or("", |(whole, _)| whole).lines();

@@ -1,4 +1,4 @@
-//! A worker does not trust a CA again that its cluster has replaced. CAs that have expired or are not yet valid are issued again.
+//! Once a cluster has replaced a CA, its workers never trust that CA again. CAs that have expired or are not yet valid are reissued.
 
 use std::fs;
 use std::path::Path;

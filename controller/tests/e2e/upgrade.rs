@@ -92,7 +92,7 @@ pub fn description(status: &Value) -> String {
         .collect()
 }
 
-/// Annotates the Plan. The annotation also applies to later Plans, because applying them keeps it.
+/// Annotates the Plan. The annotation also applies to later Plans, because `kubectl apply` does not remove it.
 pub fn annotate(cluster: &Cluster, annotation: &str) {
     cluster.kubectl(&[
         "annotate",
@@ -110,7 +110,8 @@ fn signal_of(cluster: &Cluster, machine: &str) -> Value {
     serde_json::from_str(object["metadata"]["annotations"][SIGNAL].as_str().unwrap()).unwrap()
 }
 
-/// Writes a signal, as any account that can edit the machine's object could. Returns the message with which the signal fails.
+/// Writes an upgrade request (signal) to the machine's object, as any account with write access could. Returns the message with which
+/// the machine rejects the request.
 fn failure_of(cluster: &Cluster, machine: &str, signal: &Value) -> String {
     cluster.kubectl(&["annotate", "--overwrite", machine, &format!("{SIGNAL}={signal}")]);
     until("the signal to fail", || {
@@ -126,7 +127,7 @@ fn a_signal_is_not_followed_twice(cluster: &Cluster) {
     assert_eq!(cluster.component("kube-apiserver"), api_server);
 }
 
-/// A node runs a binary that a Plan names, but refuses one that only the node's own annotation names.
+/// A node installs a binary that a Plan names, but refuses a binary that is named only in the node's own annotation.
 pub fn only_a_plan_gives_a_node_a_file(controller: &Cluster, node: &str) {
     let (file, ran) = (controller.dir().join("program"), controller.dir().join("ran"));
     fs::write(&file, format!("#!/bin/sh\ntouch {}\n", ran.display())).unwrap();
@@ -250,7 +251,9 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
 
     let (state, reason) = outcome_of(&cluster, "exits", plan(&exits, &sha256(&exits)));
     assert!(
-        state == "ApplyFailed" && reason.contains("rolled back to") && reason.contains("the new release has exited"),
+        state == "ApplyFailed"
+            && reason.contains("rolled back to")
+            && reason.contains("the new release has exited"),
         "{state}: {reason}"
     );
     assert!(cluster.wait_until_ready().contains("was rolled back"));
@@ -323,7 +326,8 @@ fn a_new_file_without_pod_network_is_taken_back_on_all_machines() {
     let bad = releases::bad(&dir.join("bad"), &releases::next(dir), releases::NO_NETWORK);
     let reason = description(&run_plan(controller, "bad", json!([releases::update(&bad)])));
     assert!(
-        reason.starts_with("worker-1: rolled back") && reason.ends_with("all machines have their old release"),
+        reason.starts_with("worker-1: rolled back")
+            && reason.ends_with("all machines have their old release"),
         "{reason}"
     );
     site.ends_on(controller::release::K0S);

@@ -1,4 +1,5 @@
-//! Controllers keep a virtual IP available through stops, kills, hangs and network cuts, and are replaced by their EtcdMember objects.
+//! Controllers keep a virtual IP available during stops, kills, hangs and network cuts. The test also replaces controllers, using
+//! their EtcdMember objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,7 +28,7 @@ pub fn network() -> Network {
     network
 }
 
-/// Returns a controller with these VRRP instances. It has the default ports, like all the others.
+/// Returns a controller with these VRRP instances. All controllers of the test use the default ports.
 pub fn controller(network: &Network, machine: usize, instances: Value) -> Cluster {
     let mut cluster = on(network, machine);
     cluster.run_api_alone();

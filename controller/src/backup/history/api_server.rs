@@ -37,7 +37,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// The object name under which a value is stored for decoding. The server's own controllers leave this name alone. The reply
 /// still has the object's real name, which is part of the value.
 const PLACE: &str = "k0s-history";
-/// Another process can take a free port before the server binds it.
+/// Maximum number of ports to try. Another process can take a free port before the server binds it.
 const PORTS_TRIED_MAX: usize = 3;
 
 /// Files in the server's directory.
@@ -114,7 +114,7 @@ impl Program {
         let log = directory.join(file.file_name().unwrap_or_default()).with_extension("log");
         let mut command = Command::new(file);
         command.args(arguments).current_dir(directory).env_clear();
-        // In a process group of its own, it does not get the terminal's Ctrl-C.
+        // Give the child its own process group, so that it does not get the terminal's Ctrl-C.
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
         // SAFETY: the closure makes one system call, and allocates nothing.
         unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
@@ -265,7 +265,7 @@ impl ApiServer {
         }
     }
 
-    /// The server's directory, which contains [`KUBECONFIG`] and the other files that this module's constants name.
+    /// The server's directory. It contains [`KUBECONFIG`] and the other files whose names are constants of this module.
     pub fn directory(&self) -> &Path {
         self.store.directory.path()
     }
@@ -290,7 +290,8 @@ impl ApiServer {
     }
 }
 
-/// Waits until a request for `path` succeeds. Fails if `program`, which must make it succeed, exits or takes too long.
+/// Waits until a request for `path` succeeds. `program` is the process that must make the request succeed. Fails if that process
+/// exits or takes too long.
 pub fn until_served(
     runtime: &Runtime,
     client: &Client,

@@ -14,7 +14,7 @@ use crate::backup::named::{NamedFiles, NeededBy};
 use crate::datastore::client::Client;
 use crate::kubernetes::reconcile::api;
 
-/// Objects in one reply; each has 1.5 MB at most.
+/// Number of objects in one reply. Each object has at most 1.5 MB.
 const PAGE: u32 = 100;
 /// Resources whose objects may expire, or be deleted by the API server, while they are counted.
 const PASSING: [&str; 3] = ["events", "leases", "ipaddresses"];
@@ -46,7 +46,8 @@ impl Census {
         Ok(census)
     }
 
-    /// Reports the named files that the backup lacks. Such a file is a fault if the control plane cannot start without it.
+    /// Reports the files that the configuration refers to and that the backup lacks. A missing file counts as a fault if the control
+    /// plane cannot start without it.
     fn add_files(&mut self, named: &NamedFiles) {
         for lack in named.lacks() {
             let list = if lack.needed_by == NeededBy::K0s { &mut self.notes } else { &mut self.faults };
@@ -78,9 +79,9 @@ impl Census {
             }
             Ok(read) => self.faults.push(format!("only {read} of {stored} {resource} can be read")),
             // Leave out the server's error, because it may quote the Secret's value.
-            Err(_) if resource == "secrets" => {
-                self.faults.push("cannot read the Secrets: a Secret is damaged, or its key is missing".to_owned())
-            }
+            Err(_) if resource == "secrets" => self
+                .faults
+                .push("cannot read the Secrets: a Secret is damaged, or its key is missing".to_owned()),
             Err(error) => self.faults.push(format!("cannot read the {resource}: {}", api::reason(&error))),
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Serves a restored backup through an isolated API server, for a drill or a sandbox. Blocks.
+//! Serves a restored backup through an isolated API server, for a drill (a test restore) or a sandbox. Blocks.
 //!
 //! Invariant: the server gets its keys and settings from the backup alone. It uses no file or KMS plugin of this machine.
 

@@ -22,7 +22,7 @@ const PROGRAM: &str = "k0s-decode";
 
 pub struct Decoder {
     own: Option<OwnProgram>,
-    /// The kube-apiserver binary. `servers` has the servers started so far, by their encryption configuration.
+    /// The kube-apiserver binary. The next field has the servers that were started so far, by their encryption configuration.
     server: Option<PathBuf>,
     servers: BTreeMap<String, ApiServer>,
 }
@@ -45,8 +45,8 @@ impl Decoder {
         Ok(Decoder { own, server, servers: BTreeMap::new() })
     }
 
-    /// Returns the object, or the reason why the value cannot be decoded. An object of a built-in kind has a version that this
-    /// release serves.
+    /// Returns the object, or the reason why the value cannot be decoded. An object of a built-in kind is returned in an API version
+    /// that this release serves.
     pub fn decode(
         &mut self,
         name: &Name,

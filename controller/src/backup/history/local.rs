@@ -37,7 +37,8 @@ fn directory(paths: &Paths) -> PathBuf {
     paths.database_dir().join("history")
 }
 
-/// True for the keys whose changes are recorded. The keyring is among them, because an old Secret needs the keys of its time.
+/// True for the keys whose changes are recorded. This includes the keyring, because an old Secret can be decrypted only with the
+/// encryption keys of its time.
 fn is_kept(key: &[u8]) -> bool {
     key == KEYRING.as_bytes() || Name::of(key).is_some_and(|name| !name.is_noisy())
 }

@@ -9,7 +9,8 @@ use prost::Message;
 use serde::Deserialize;
 
 const PROTOBUF: &[u8] = b"k8s\0";
-/// An older `managedFields` entry belongs to an earlier change. Some writes, such as the start of a deletion, update no entry.
+/// A `managedFields` entry that is older than this belongs to an earlier change. Some writes, such as the start
+/// of a deletion, update no entry.
 const AGE_MAX_SECONDS: u64 = 5;
 
 #[derive(Message)]
@@ -73,7 +74,8 @@ pub fn of(value: &Bytes, time: Timestamp) -> String {
     first.filter(|first| managers.all(|other| other == *first)).cloned().unwrap_or_default()
 }
 
-/// The time and the manager of each entry. `None` for an object that is being deleted, because no entry says who asked for that.
+/// Returns the time and the manager of each `managedFields` entry. Returns `None` for an object that is being deleted, because no
+/// entry says who requested the deletion.
 fn entries(value: &Bytes) -> Option<Vec<(i64, String)>> {
     if value.starts_with(PROTOBUF) {
         let metadata = Envelope::decode(value.slice(PROTOBUF.len()..)).ok()?.object?.metadata?;

@@ -49,7 +49,8 @@ pub fn is_derived(object: &Value) -> bool {
         .is_some_and(|owners| owners.iter().any(|owner| owner["controller"] == true));
     is_finished(object)
         || match (object["kind"].as_str(), metadata["name"].as_str()) {
-            // Their owner would recreate them with different content: a new password, or an empty volume.
+            // Restore these kinds even if they have an owner. The owner would recreate them with different content: a
+            // new password, or an empty volume.
             (Some("Secret" | "PersistentVolumeClaim"), _) => false,
             _ if is_owned => true,
             (Some("ConfigMap"), Some("kube-root-ca.crt")) | (Some("IPAddress"), _) => true,
@@ -82,7 +83,7 @@ pub fn clean(object: &mut Value) {
         finalizers.retain(|name| name != "foregroundDeletion" && name != "orphan");
     }
     if object["type"] == "kubernetes.io/service-account-token" {
-        // The token names the uid of the old account. Kubernetes fills in a new one.
+        // The token contains the uid of the old ServiceAccount. Remove the token, and Kubernetes fills in a new one.
         remove(object, "", &["data"]);
     }
     if object["apiVersion"] == "batch/v1"
@@ -95,8 +96,8 @@ pub fn clean(object: &mut Value) {
     }
 }
 
-/// Sets to null each field that the live workload's pod template has and the old object lacks, so that
-/// `kubectl apply` removes the field.
+/// Finds the fields that are in the pod template of the live workload but not in the old object. Sets them to null in the old
+/// object, so that `kubectl apply` removes them.
 pub fn cancel_added(object: &mut Value, live: &Value) {
     for pointer in ["/spec/template/spec", "/spec/jobTemplate/spec/template/spec"] {
         if let Some((old, live)) = object.pointer_mut(pointer).zip(live.pointer(pointer)) {

@@ -1,4 +1,4 @@
-//! The version under which an API server serves a stored resource.
+//! Finds the API version under which an API server serves a stored resource.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub struct Served {
 pub struct Kind {
     /// The resource in its preferred version. For a custom resource, that is the storage version if it is served.
     pub resource: ApiResource,
-    /// The served versions of a custom resource. The value is true if that version has a status subresource.
+    /// The served versions of a custom resource. Each maps to true if that version has a status subresource.
     versions: Option<BTreeMap<String, bool>>,
     pub has_webhook: bool,
 }
@@ -77,8 +77,8 @@ impl Served {
         Ok(())
     }
 
-    /// Lists the built-in resources. Extensions may use the same plural names, so this reads only the groups that the API server
-    /// labels as its own.
+    /// Lists the built-in resources. Extensions may use the same plural names, so this reads only the API groups that
+    /// the API server labels as built in.
     async fn discover(&self) -> kube::Result<BTreeMap<String, ApiResource>> {
         let services =
             ApiResource::from_gvk(&GroupVersionKind::gvk("apiregistration.k8s.io", "v1", "APIService"));
@@ -91,7 +91,7 @@ impl Served {
             .chain([&*services.group])
             .collect();
         let mut all = BTreeMap::new();
-        // Events exist in two groups, and are stored as those of the alphabetically first group.
+        // Events exist in two API groups, and are stored as objects of the group that comes first in the alphabet.
         for group in
             Discovery::new(self.client.clone()).filter(&groups).run_aggregated().await?.groups_alphabetical()
         {
@@ -131,7 +131,8 @@ impl Served {
 }
 
 impl Kind {
-    /// Gives a custom resource a served version, as the API server would. Returns the API of the object's version.
+    /// Changes a custom resource to a served API version if necessary, as the API server would. Returns the API of
+    /// the object's resulting version.
     pub fn convert(&self, object: &mut Value) -> Result<ApiResource, String> {
         let api_version = object["apiVersion"].as_str().unwrap_or_default().to_owned();
         let version = api_version.rsplit('/').next().unwrap_or_default().to_owned();
@@ -147,7 +148,7 @@ impl Kind {
         Ok(self.resource.clone())
     }
 
-    /// True if `status` is a field like any other.
+    /// True if `status` is an ordinary field of this custom resource, and not a subresource.
     pub fn has_plain_status(&self, resource: &ApiResource) -> bool {
         self.versions.as_ref().is_some_and(|served| served.get(&resource.version) == Some(&false))
     }

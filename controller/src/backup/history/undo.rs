@@ -22,7 +22,8 @@ use super::served::Served;
 use super::{Decoder, State, manifest};
 
 const NAMESPACES: &str = "namespaces";
-/// The longest wait without progress, for a deletion to finish, a CustomResourceDefinition to be served, or a webhook to start.
+/// The longest time without progress while waiting for a deletion to finish, a CustomResourceDefinition to be
+/// served, or a webhook to start.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
@@ -64,7 +65,8 @@ struct Comparer<'a> {
 }
 
 impl Comparer<'_> {
-    /// Returns `None` if the object stays as it is. An object that is not selected may be created, but is never replaced.
+    /// Plans the step for one object, or returns `None` if the object stays as it is. An object that the user has not selected may be
+    /// created, but is never replaced.
     fn step(&mut self, name: &Name, stored: Value, selection: &Selection) -> Result<Option<Step>, String> {
         let is_named = selection.has(name) && selection.object.is_some();
         if !records::may_return(name, selection)? || !is_named && manifest::is_derived(&stored) {
@@ -140,7 +142,7 @@ impl<'a> Undo<'a> {
             let before = open.len();
             refused.clear();
             for step in std::mem::take(&mut open) {
-                // Wait for a namespace that is being deleted: anything put into it now would be deleted with it.
+                // If the namespace is being deleted, wait until it is gone: anything put into it now would be deleted with it.
                 let put = match holders(&step.name)
                     .iter()
                     .find(|holder| refused.get(holder).is_some_and(write::Refusal::is_deletion))

@@ -1,4 +1,4 @@
-//! Puts the named files of an archive back, and gives them to the users of the components at the next start.
+//! Restores the files that an archive's configuration refers to. At the next start, it makes the components' system users their owners.
 //!
 //! Invariant: an archive is untrusted, so a file is created only at a path that does not exist yet, and only below `/etc/k0s` or
 //! the data directory. In every other case its copy goes to `<data>/db/restored-files`, and the operator decides.
@@ -22,7 +22,7 @@ use crate::os::accounts::{Account, Accounts};
 const CONFIG_DIR: &str = "/etc/k0s";
 /// The directory in `<data>/db` for copies that were not put in place. Only a reset deletes it.
 const KEPT: &str = "restored-files";
-/// The file in [`KEPT`] that holds a list of [`Private`].
+/// The name of the file in [`KEPT`] that lists the [`Private`] files.
 const OWNERS: &str = "owners.json";
 const SECRET_MODE: u32 = 0o600;
 const PUBLIC_MODE: u32 = 0o644;
@@ -31,12 +31,12 @@ const PUBLIC_MODE: u32 = 0o644;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
     Created(PathBuf),
-    /// The machine's own file stays.
+    /// The machine has a different file at this path, and that file stays.
     Differs {
         path: PathBuf,
         copy: PathBuf,
     },
-    /// The file was not created, for this reason.
+    /// The file was not created at its path, for the reason that this variant holds.
     Kept {
         path: PathBuf,
         copy: PathBuf,
@@ -85,7 +85,7 @@ fn quoted(path: &Path) -> String {
 }
 
 impl NamedFiles {
-    /// The saved files that a restore into the same data directory leaves to the operator.
+    /// Returns the saved files that a restore does not put in place, even in the same data directory. The operator must do that.
     pub fn left_to_operator(&self) -> Vec<PathBuf> {
         let saved = self.files.iter().filter(|file| matches!(file.state, FileState::Read(_)));
         let paths = saved.map(|file| self.data_dir.join(&file.reference.path));
@@ -127,7 +127,7 @@ fn base_of<'a>(path: &Path, bases: [&'a Path; 2]) -> Option<&'a Path> {
     bases.into_iter().find(|base| path != *base && path.strip_prefix(base).is_ok_and(is_below))
 }
 
-/// Fails with the reason why the file was not created.
+/// Creates the file. On failure, returns the reason why it was not created.
 fn create(path: &Path, bytes: &[u8], mode: u32, bases: [&Path; 2]) -> Result<(), String> {
     let base = base_of(path, bases).ok_or_else(|| {
         format!("a restore creates files only in {} and in the data directory", bases[0].display())

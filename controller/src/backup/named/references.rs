@@ -1,4 +1,4 @@
-//! Finds the names of files in `k0s.yaml`, in a controller's flags, and in the files that these name. Pure.
+//! Finds the names of files in `k0s.yaml`, in a controller's flags, and in the files that those refer to. Pure.
 //!
 //! An argument is recognised by its name, not by whether its value is a file on this machine, because a restore must know which
 //! files an archive lacks.
@@ -44,15 +44,15 @@ const FIELDS: [(&str, &[&str]); 3] = [
     ("registries", &["caFile", "loginFile"]),
 ];
 const IN_DATA_SOURCE: [&str; 5] = ["passfile", "password_file", "sslcert", "sslkey", "sslrootcert"];
-/// Keys in a component's file whose value is a path relative to that file. Those in [`IN_WORKING_DIRECTORY`] are relative to
-/// the component's working directory.
+/// Keys in a component's configuration file whose value is a path relative to that file. The values of the keys in
+/// [`IN_WORKING_DIRECTORY`] are relative to the component's working directory instead.
 const BESIDE_FILE: [&str; 4] = ["certificate-authority", "client-certificate", "client-key", "tokenFile"];
 const IN_WORKING_DIRECTORY: [&str; 8] =
     ["caBundle", "caFile", "certFile", "clientCert", "clientKey", "keyFile", "kubeConfigFile", "kubeconfig"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {
-    /// Absolute, or relative to the data directory, in which the components run. Only its beginning can have `..`.
+    /// The path is absolute, or relative to the data directory, in which the components run. It can have `..` only at its beginning.
     pub path: PathBuf,
     /// The field, the flag or the other file that names this file.
     pub named_by: String,

@@ -1,4 +1,5 @@
-//! The named files in an archive: a directory with `index.json`, and a copy of each file that the archive does not have anyway.
+//! How an archive stores the files that the configuration refers to: in a directory with `index.json`, and with a copy of each
+//! file that is not elsewhere in the archive.
 //!
 //! The index only says where a copy comes from. The archive's configuration decides which files are needed, so an entry that the
 //! configuration does not name is never used. `docs/internals/formats/backup-target.md` has the format.
@@ -11,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::{Content, FileState, NamedFile, NamedFiles, in_saved_directory, read, read_in_directory};
 use crate::backup::origin::Origin;
 
-/// The directory's name in a full archive, and in an archive of newer files. The names differ, because `+k0s.101` unpacks both
-/// archives into one place and refuses a name that occurs twice.
+/// The directory's name in a full archive, and (next constant) in an archive that has only newer files. The names differ, because
+/// `+k0s.101` unpacks both archives into one place and refuses a name that occurs twice.
 pub const IN_ARCHIVE: &str = "named-files";
 pub const IN_FILES: &str = "newer-named-files";
 const INDEX: &str = "index.json";

@@ -1,4 +1,4 @@
-//! Tests that the named files are found, saved, and put back on another machine.
+//! Tests that the files which the configuration refers to are found, saved, and restored on another machine.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::Command;
@@ -33,7 +33,7 @@ impl Site {
         path
     }
 
-    /// Saves the files of these arguments of kube-apiserver, and reads them back from the archive.
+    /// Saves the files that these kube-apiserver arguments refer to, and reads them back from the archive.
     fn saved(&self, arguments: Value) -> NamedFiles {
         let configuration = json!({"spec": {"api": {"extraArgs": arguments}}}).to_string();
         for (name, content) in NamedFiles::on_machine(&configuration, &self.paths).to_directory() {

@@ -19,7 +19,7 @@ const OF_PARTS: [&str; 2] = ["k0s-backup", "k0s-endpoint-reconciler"];
 /// The names of this controller's objects.
 pub struct Own {
     pub control_node: String,
-    /// The two possible names of this controller's lease: after its host, or after its host and its address.
+    /// The two possible names of this controller's Lease. It is named after the host, or after the host and its address.
     pub leases: [String; 2],
 }
 
@@ -30,8 +30,8 @@ pub struct Departed {
 }
 
 impl Departed {
-    /// Finds the objects of the other controllers. It skips those written at `first_revision` or later, because `+k0s.100`
-    /// ignores a restore's note and may have run since the restore.
+    /// Finds the objects of the other controllers. It skips objects that were written at `first_revision` or later. They can exist
+    /// because `+k0s.100` may have run since the restore, and it ignores the note file that a restore leaves.
     pub async fn find(datastore: &Client, own: &Own, first_revision: i64) -> io::Result<Departed> {
         let mut departed =
             Departed { keys: OF_PARTS.map(|name| format!("{LEASES}{name}")).into(), nodes: Vec::new() };

@@ -1,4 +1,4 @@
-//! Ends the operations whose records are from before the store went back in time.
+//! Ends the upgrades and moves that were running before a restore or a failover took the store back to an earlier state.
 //!
 //! This module writes directly to the datastore, because a machine would act on these records as soon as an API server shows
 //! them. A record that cannot be read there, because the user's own configuration encrypts it, is deleted.
@@ -53,9 +53,10 @@ impl Cause {
 
     fn precedes(self, plan: &KeyValue, first_revision: i64) -> bool {
         match self {
-            // `+k0s.100` ignores a restore's note, and may have run since.
+            // `+k0s.100` may have run since the restore, because it ignores the note file that a restore leaves.
             Cause::Restore => plan.mod_revision >= first_revision,
-            // The leader keeps writing an old Plan until the loss is noticed.
+            // Use the revision of the creation, because the leading controller keeps updating an old Plan until the
+            // loss of commits is noticed.
             Cause::LostCommits => plan.create_revision >= first_revision,
         }
     }
@@ -73,7 +74,7 @@ pub async fn end_upgrade(
     if plan.as_ref().is_some_and(|plan| cause.precedes(plan, first_revision)) {
         return Ok(());
     }
-    // End the rollout first: while it is running, a failed Plan would start a rollback.
+    // End the rollout (the cluster's record of the upgrade) first. While the rollout is running, a failed Plan would start a rollback.
     if let Some(stored) = datastore.get(ROLLOUT).await? {
         rewrite(datastore, ROLLOUT, &stored, ended_rollout(&stored.value, cause, departed)).await?;
     }
@@ -83,8 +84,8 @@ pub async fn end_upgrade(
     Ok(())
 }
 
-/// Ends a move that was in flight when the backup was taken. The move's copy of the data and its other controllers belong to the
-/// cluster from before the restore.
+/// Ends a move to another storage that was running when the backup was taken. The move's copy of the data, and the other
+/// controllers that took part, belong to the cluster from before the restore.
 pub async fn end_move(datastore: &Client, first_revision: i64) -> io::Result<()> {
     let stored = datastore.get(moves::KEY).await?;
     let Some(stored) = stored.filter(|stored| stored.mod_revision < first_revision) else { return Ok(()) };
@@ -96,8 +97,8 @@ pub async fn end_move(datastore: &Client, first_revision: i64) -> io::Result<()>
     Ok(())
 }
 
-/// Writes `new` to the key, or deletes the key if `new` is `None`. The write fails if the key has changed since it was read, so
-/// that the caller starts over.
+/// Writes `new` to the key, or deletes the key if `new` is `None`. A write (but not a deletion) fails if the key has changed
+/// since it was read, so that the caller starts over.
 async fn rewrite(datastore: &Client, key: &str, stored: &KeyValue, new: Option<Vec<u8>>) -> io::Result<()> {
     let Some(new) = new else { return datastore.delete(key).await };
     let is_written = datastore.replace(key, stored.mod_revision, new).await?;
@@ -131,7 +132,7 @@ fn ended_plan(stored: &[u8], cause: Cause) -> Option<Vec<u8>> {
         });
         object["status"] = json!(Status { state: State::ApplyFailed, ..status });
     }
-    // Remove the `ATTEMPT` annotation: without it, a final status applies to any specification of the Plan.
+    // Remove the `ATTEMPT` annotation. Without it, the Plan's final status stays valid whatever its `spec` says.
     json_patch::merge(&mut object, &json!({"metadata": {"annotations": {ATTEMPT: null, HISTORY: edition}}}));
     Some(object.to_string().into())
 }

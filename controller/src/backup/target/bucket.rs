@@ -31,7 +31,8 @@ const RETRIES: usize = 2;
 
 pub struct Bucket {
     store: AmazonS3,
-    /// A second client, which sends checksums. Object Lock demands a checksum with each upload, but older servers refuse it.
+    /// A second client, which sends checksums. Object Lock demands a checksum with each upload, but older servers
+    /// refuse uploads with a checksum.
     with_checksums: AmazonS3,
     needs_checksums: AtomicBool,
     retries: Retries,
@@ -89,7 +90,7 @@ impl Bucket {
             }
             builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
         }
-        // Without keys, the library asks the metadata service.
+        // If it gets no keys, the `object_store` library asks the metadata service for credentials.
         if !s3.use_metadata_service {
             let keys = credentials::read(&s3.credentials_file)?;
             let all = [&keys.key_id, &keys.secret_key].into_iter().chain(&keys.token);
@@ -148,7 +149,8 @@ impl Bucket {
         self.upload(|store| within(content.len(), store.put(&path, content.clone().into()))).await.map(drop)
     }
 
-    /// Uploads with or without checksums, as last time. If the server rejects the request as invalid, it retries the other way.
+    /// Uploads with or without checksums, in the same way as the last upload. If the server rejects the request as invalid, the
+    /// upload is retried in the other way.
     async fn upload<'a, T, F: Future<Output = io::Result<T>>>(
         &'a self,
         send: impl Fn(&'a AmazonS3) -> F,

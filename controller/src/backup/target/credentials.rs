@@ -46,7 +46,7 @@ fn complete([key_id, secret_key, token]: [Option<String>; 3]) -> Option<AwsCrede
     Some(AwsCredential { key_id: key_id?, secret_key: secret_key?, token })
 }
 
-/// Without `wanted`, takes the profile `default`, or the only one.
+/// Parses the profile `wanted`. If `wanted` is `None`, takes the profile `default`, or the only profile.
 fn parse(text: &str, wanted: Option<&str>) -> Option<AwsCredential> {
     let mut profiles = BTreeMap::<&str, BTreeMap<String, String>>::new();
     let mut profile = "default";

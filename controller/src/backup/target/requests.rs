@@ -19,7 +19,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 /// Retries requests after errors that may be temporary.
 pub struct Retries {
     within: Duration,
-    /// Until the server has answered once, a failed connection more likely means a wrong address, and is not retried.
+    /// True once the server has answered a request. Until then, a failed connection is not retried, because it more
+    /// likely means a wrong address.
     has_answered: AtomicBool,
 }
 
@@ -70,8 +71,9 @@ pub async fn within<T>(
         .map_err(explained)
 }
 
-/// Converts an `object_store` error into a short message. The library's own messages contain the whole reply, and times that
-/// differ at each attempt. Its type for a reply is private, so the HTTP status and S3's error code are parsed from the text.
+/// Converts an `object_store` error into a short message. The library's own messages contain the whole reply, and
+/// times that differ at each attempt. The library's type for a reply is private, so the HTTP status and S3's
+/// error code are parsed from the error's text.
 pub fn explained(error: object_store::Error) -> io::Error {
     let causes = || std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
     let cause = causes().last().map(ToString::to_string).unwrap_or_default();

@@ -34,7 +34,8 @@ async fn stopped_cluster(datastore: impl FnOnce(&Machine) -> Datastore) -> (Mach
     (machine, datastore)
 }
 
-/// The archive with a peer certificate for this machine. A controller would issue it, but these tests start only the datastore.
+/// Returns the archive with a raft peer certificate for this machine added. A controller would issue that certificate, but these
+/// tests start only the datastore.
 fn archive() -> Vec<u8> {
     changed(|files| {
         for name in ["etcd/ca.crt", "etcd/ca.key", "etcd/peer.crt", "etcd/peer.key"] {
@@ -53,7 +54,7 @@ async fn objects(machine: &Machine, datastore: &Datastore) -> Vec<&'static str> 
     found
 }
 
-/// Opens replaced data as the manual says: as a data directory of its own.
+/// Opens the replaced data as a separate data directory, as the manual describes.
 async fn objects_kept_in(directory: &Path) -> Vec<&'static str> {
     let machine = Machine::without_keys();
     fs::rename(directory, &machine.paths.data_dir).unwrap();
@@ -193,7 +194,7 @@ fn a_refusal_leaves_the_cluster_as_it_is() {
     fs::write(machine.paths.pki("ca.former"), &files()["pki/ca.crt"]).unwrap();
     is_refused(ARCHIVE, Some(&Datastore::ExternalEtcd(ExternalCluster::default())), "external etcd");
 
-    // The remedy for the archive of another cluster.
+    // Moving `pki` away is the remedy if the archive is from another cluster.
     fs::rename(machine.paths.pki_dir(), machine.paths.data_dir.join("pki.old")).unwrap();
     try_replace(ARCHIVE, &machine.paths, None).unwrap();
 }
@@ -276,7 +277,7 @@ async fn a_controller_that_must_rejoin_keeps_its_data_and_creates_no_cluster() {
     );
     let (machine, datastore) = stopped_cluster(|_| raft()).await;
     assert!(prepare_to_rejoin(&machine.paths).unwrap_err().to_string().contains("has not started yet"));
-    // The first start of a whole controller removes this note.
+    // Remove the restore's note file, as the first start of a whole controller would.
     fs::remove_file(machine.paths.database_dir().join(crate::backup::new_life::NOTE)).unwrap();
     (0..2).for_each(|_| prepare_to_rejoin(&machine.paths).unwrap());
     assert_eq!(datastore::standing(&datastore, &machine.paths).unwrap(), Standing::New);

@@ -42,8 +42,9 @@ impl Drill {
         let begun = Instant::now();
         let server = SearchPath::of(&located.paths).find(plan::KUBE_APISERVER)?;
         let (reader, catalog) = self.target.open(&located, Detail::EachFile)?;
-        let (lineage, chain) =
-            catalog.route(self.point.point()?, self.choice.choice()).context("cannot use the backup target")?;
+        let (lineage, chain) = catalog
+            .route(self.point.point()?, self.choice.choice())
+            .context("cannot use the backup target")?;
         let directory = scratch::directory()?;
         let paths = directory.paths()?;
         let (restored, (time, revision)) =

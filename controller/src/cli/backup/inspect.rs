@@ -168,7 +168,7 @@ fn has_key(reader: &Reader, file: &Stored) -> bool {
     !file.is_encrypted() || !reader.identities.is_empty()
 }
 
-/// Reads each file of the series, and removes the faulty files from `series`. Fails if the target cannot be read.
+/// Reads each file of a series of backups, and removes the faulty files from `series`. Fails if the target cannot be read.
 fn keep_sound(reader: &Reader, series: &mut Series, faults: &mut Vec<String>) -> anyhow::Result<()> {
     let mut unusable = BTreeSet::new();
     let mut judge = |file: &Stored, outcome: io::Result<()>| {

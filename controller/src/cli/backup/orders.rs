@@ -1,4 +1,4 @@
-//! The commands that change a target: `k0s backup now`, `adopt`, `pin` and `unpin`.
+//! The commands that change a backup target: `k0s backup now`, `adopt`, `pin` and `unpin`.
 //!
 //! `now` and `adopt` record their request in the datastore, and wait for the controller that takes the backups.
 
@@ -79,7 +79,7 @@ pub fn save_to(bucket: &str, located: &Located) -> anyhow::Result<()> {
 }
 
 fn configured(located: &Located) -> anyhow::Result<String> {
-    // Only a running k0s has the configuration that counts.
+    // Fail if k0s is not running, because the target must come from the configuration of the running k0s.
     status::of(located)?;
     let backup = located.config(&Source::Default)?.spec.backup;
     Ok(backup
@@ -103,7 +103,7 @@ fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
         .await?;
         let saved = until_saved(&datastore, revision).await;
         if saved.is_err() && adopts {
-            // Cancel the request: by the time the target answers, it may no longer be the one that the user meant to adopt.
+            // Cancel the adoption. By the time the backup target answers, it may no longer be the target that the user meant to adopt.
             BackupRecord::update(&datastore, |record| record.wants_adoption = false).await?;
         }
         saved

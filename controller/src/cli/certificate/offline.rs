@@ -27,7 +27,7 @@ with its token. If that token has expired, too:
   2. On each worker, write that token to the token file (--token-file), and restart k0s. The node keeps its name.
 ";
 
-/// `config` is the file with the CAs' lifetimes, if it is not the one that k0s runs with.
+/// Renews the CAs. `config` is the file with their lifetimes. By default it is the file that k0s runs with.
 pub fn renew(located: &Located, config: Option<PathBuf>) -> anyhow::Result<()> {
     let dir = located.paths.pki_dir();
     let stored = CAS.into_iter().map(|kind| Ok(StoredCa::read(&dir, kind)?.map(|ca| (kind, ca))));

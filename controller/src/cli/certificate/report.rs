@@ -11,7 +11,7 @@ use crate::operation::rotation_record::{Phase, RotationRecord};
 use crate::pki::succession::Key;
 use crate::rotation::leader::survey::{self, Dependents};
 
-/// The most names of one kind that the plain-text output shows.
+/// The plain-text output shows at most this many names of each kind.
 const SHOWN_MAX: usize = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

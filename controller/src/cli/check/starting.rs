@@ -1,7 +1,7 @@
-//! Lets `k0s check` wait for a controller that is still starting, whose probes would only report the unfinished start.
+//! Lets `k0s check` wait for a controller that is still starting. Until then, the probes would only report the unfinished start.
 //!
-//! Invariant: the wait has a bound, and it ends early when a problem has lasted too long to belong to a start. The check runs
-//! afterwards in any case, and reports what is wrong.
+//! Invariant: the wait has a time limit, and it ends early if a problem has lasted longer than it would in a normal start. The
+//! check runs afterwards in any case, and reports what is wrong.
 
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,7 @@ fn is_launched(located: &Located) -> bool {
             || located.service().is_some_and(|service| service.is_active().unwrap_or(false)))
 }
 
-/// Returns true if the machine is waiting for something, and if no problem is too old for a start that makes progress.
+/// Returns true if the machine is waiting for something, and no problem has lasted longer than it would in a normal start.
 fn belong_to_start(problems: &[Problem], now: OffsetDateTime) -> bool {
     let is_recent = |problem: &Problem| {
         let lasts_max = match problem.severity {

@@ -32,8 +32,8 @@ pub fn status(located: &Located, output: Option<String>) -> anyhow::Result<()> {
     kubectl::become_it(command)
 }
 
-/// Returns the reason and the remedy if the cluster has no ClusterConfig kind. If the cluster does not say, this returns `None`,
-/// and the next run of kubectl reports the error.
+/// Returns the reason and the remedy if the cluster has no ClusterConfig kind. If the cluster cannot be asked, this returns
+/// `None`, and the next run of kubectl reports the error.
 fn why_absent(located: &Located) -> anyhow::Result<Option<String>> {
     let arguments = ["get", "customresourcedefinition", KIND, "--ignore-not-found", "--output=name"];
     let listed =

@@ -21,7 +21,7 @@ use crate::moving::begin::{self, Request};
 use crate::operation::move_record::{Board, MoveState, Step};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// The command stops waiting after this time without progress. It is longer than the controllers wait for each other.
+/// The command stops waiting after this time without progress. It is longer than the time that controllers wait for each other.
 const UNCHANGED_MAX: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
@@ -103,7 +103,7 @@ impl Move {
         }
         let kine = match (&self.data_source, &self.config) {
             (Some(url), _) => {
-                // The message of a data source that cannot be parsed has no password.
+                // This error is safe to print, because the parser's message never contains the password.
                 kine_rs::config::parse_endpoint(url.reveal()).context("--data-source is not valid")?;
                 ensure!(
                     hidden_in(url.reveal()) == url.reveal(),
@@ -137,7 +137,10 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
                 continue;
             }
         };
-        let record = seen.record.filter(|record| record.id == id).context("another move has started in the meantime")?;
+        let record = seen
+            .record
+            .filter(|record| record.id == id)
+            .context("another move has started in the meantime")?;
         for warning in seen.reports.values().flat_map(|report| &report.warnings) {
             if warned.insert(warning.clone()) {
                 eprintln!("Warning: {warning}");
@@ -187,5 +190,7 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
         }
         bar.iter().for_each(|bar| bar.set_position(done));
     }
-    bail!("{outstanding}: see `k0s status` on each controller, and repeat this command when all controllers are running")
+    bail!(
+        "{outstanding}: see `k0s status` on each controller, and repeat this command when all controllers are running"
+    )
 }

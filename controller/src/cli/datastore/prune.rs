@@ -29,7 +29,7 @@ impl Prune {
     }
 }
 
-/// Lists the old data and counts down, unless there is none.
+/// Lists the old data and shows the countdown. Does nothing if there is no old data.
 async fn announce(Controller { paths, spec, board }: &Controller) -> anyhow::Result<()> {
     let mut deleted = Vec::new();
     let collect = |outcome| {

@@ -15,9 +15,9 @@ use crate::cli::print;
 use crate::datastore::client::call::{call, current_revision};
 use crate::datastore::members::{Alarm, Members, MembersError};
 
-/// Time for a request whose work does not depend on the size of the store.
+/// Time limit for a request whose work does not depend on the size of the store.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// Time for a request that removes or copies rows.
+/// Time limit for a request that removes or copies rows.
 const DONE_WITHIN: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Subcommand)]
@@ -90,7 +90,7 @@ async fn compact(socket: &Path, wanted: Option<i64>) -> anyhow::Result<String> {
     let send = |channel| async move { KvClient::new(channel).compact(request).await };
     match call(socket, DONE_WITHIN, send).await {
         Ok(_) => Ok(format!("compacted revision {revision}\n")),
-        // A future revision has this code, too, but was ruled out above.
+        // A future revision also gives `OutOfRange`, but that case was ruled out above.
         Err(error) if error.has_code(Code::OutOfRange) => {
             Ok(format!("revision {revision} was compacted already\n"))
         }

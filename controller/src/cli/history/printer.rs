@@ -49,7 +49,9 @@ impl Printer {
             fit(name, &mut object);
             if !self.shows_secrets && manifest::hide_values(&mut object, &Value::Null) {
                 // Print the Secret as a comment, because applying the placeholders would destroy its values.
-                tracing::warn!("{name} is printed only as a comment: add --show-secrets to print it with its values");
+                tracing::warn!(
+                    "{name} is printed only as a comment: add --show-secrets to print it with its values"
+                );
                 print(&yaml(&object).lines().map(|line| format!("# {line}\n")).collect::<String>())?;
             } else {
                 print(&format!("---\n{}", yaml(&object)))?;

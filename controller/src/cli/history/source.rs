@@ -31,7 +31,7 @@ impl<'a> HistorySource<'a> {
                 Some(file) => located.config_of(&Source::File(file.clone()))?,
                 None => located.config(&Source::Default)?,
             };
-            // Continuous backups have the same changes, and reach further back.
+            // Prefer continuous backups: they have the same changes as the local history, and reach further back.
             let is_target_better =
                 config.spec.backup.as_ref().is_some_and(|backup| backup.continuous || flags.config.is_some());
             if !is_target_better && LocalHistory::exists(&located.paths)? {

@@ -1,6 +1,6 @@
-//! Works out where a command is being run: the role of this machine, the state of its k0s, and whether this user may use it.
+//! Works out the [`Situation`] of a command: the role of this machine, the state of its k0s, and whether this user may use k0s.
 //!
-//! This module only observes. `cli::needs` compares the situation with what a command needs, and words the advice.
+//! This module only observes. `cli::needs` compares these facts with what a command needs, and writes the advice for the user.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -21,7 +21,7 @@ use crate::datastore::{self, Standing};
 use crate::machine::service;
 use crate::run::witness_note;
 
-/// A short limit, because the answer only improves a message.
+/// The time limit is short, because the answer is only used to improve an error message.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,9 +38,9 @@ pub enum State {
     Starting,
     /// k0s has locked its directories, but has no status socket or no keys yet.
     Preparing,
-    /// A k0s uses the data directory, with a run directory or a status socket that this command does not know.
+    /// A k0s process uses the data directory, but this command does not know its run directory or its status socket.
     Elsewhere,
-    /// The service is started but has no process, as between two starts that fail.
+    /// The service is started but has no process, for example between two failed starts.
     Failing,
     /// k0s is stopped, and `k0s start` starts it.
     StoppedService,
@@ -76,7 +76,7 @@ impl Located {
         Situation { role, state, foreign: self.foreign(), has_keys }
     }
 
-    /// The role of [`Located::situation`]. It only reads files.
+    /// Returns the same role as [`Located::situation`], but only reads files.
     pub fn role(&self) -> Option<Role> {
         let paths = &self.paths;
         if self.running.as_ref().is_some_and(|running| running.node_config.is_null()) {
@@ -167,7 +167,8 @@ impl Located {
     }
 }
 
-/// Every user can test the lock on the data directory. A k0s that starts at the same moment tries again.
+/// Returns true if a process holds the lock on `path`. Every user can test the lock on the data directory. The test takes the
+/// lock for a moment, which is harmless because a k0s that starts at that moment tries again.
 pub fn is_locked(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| {
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK)

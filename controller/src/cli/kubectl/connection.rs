@@ -21,9 +21,9 @@ const CONNECTED_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Connects {
     Never,
-    /// A plugin, a dry run, or a command that a cache can answer.
+    /// The command may connect: it is a plugin, a dry run, or a command that kubectl can answer from its cache.
     Perhaps,
-    /// The command has output or an exit status of its own for a failed connection, on which scripts may rely.
+    /// The command connects, and reports a failed connection with its own output or exit status. Scripts may rely on these.
     AndReportsFailure,
     Always,
 }

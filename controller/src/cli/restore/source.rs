@@ -1,4 +1,4 @@
-//! Unpacks the backup that a command names: an archive, or a point in the target of scheduled backups.
+//! Unpacks the backup that a command names: an archive, or a point in time in the target of scheduled backups.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -24,8 +24,8 @@ pub struct BackupSource<'f> {
 }
 
 impl BackupSource<'_> {
-    /// Prepares the restore, and also returns the name of the archive. `choices` locate the configuration with
-    /// the bucket's settings.
+    /// Prepares the restore, and also returns the name of the archive. `choices` are used to find the configuration that has the
+    /// bucket's settings.
     pub fn prepare<'a>(
         &self,
         destination: Destination<'a>,
@@ -68,8 +68,9 @@ impl BackupSource<'_> {
         let given = self.name.map(|source| source.to_string_lossy());
         let (reader, catalog) =
             self.target.open(given.as_deref(), &instance::locate(choices)?, Detail::EachFile)?;
-        let (lineage, chain) =
-            catalog.route(point, self.choice.choice()).context("nothing was restored from the backup target")?;
+        let (lineage, chain) = catalog
+            .route(point, self.choice.choice())
+            .context("nothing was restored from the backup target")?;
         let (restore, reached) = backup::fetch(&reader, lineage, &chain, destination)?;
         eprintln!("restoring the cluster as it was at {}, revision {}", shown(reached.0), reached.1);
         Ok((restore, chain.files.unwrap_or(chain.archive).file.name.clone().into()))

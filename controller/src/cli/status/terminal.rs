@@ -1,6 +1,6 @@
 //! Lays out `k0s status` and `k0s status components` for a terminal.
 //!
-//! Invariant: the facts keep the form `Name: value` that they have in a pipe, because some scripts have a terminal.
+//! Invariant: each fact is printed as `Name: value`, as in a pipe, because some scripts run with a terminal.
 
 use worker::status::problems::{Problem, Severity};
 use worker::status::{Components, Status};
@@ -8,10 +8,10 @@ use worker::supervise::{ComponentStatus, State};
 
 use crate::cli::screen::{Page, Row, Screen, Tone};
 
-/// A narrower table leaves out the columns PID and UPTIME.
+/// With fewer columns than this, the table leaves out PID and UPTIME.
 const ALL_COLUMNS_FROM: usize = 64;
 
-/// Returns the verdict, the problems and then the `facts`, which have one line each. `role` is the word for this machine.
+/// Returns a page with the verdict, the problems, and then the `facts`, one on each line. `role` names this machine's role.
 pub fn node(status: &Status, role: &str, facts: &str, screen: Screen) -> Page {
     let mut page = Page::new(screen);
     if let Some(is_ready) = status.ready {

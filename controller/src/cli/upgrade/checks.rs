@@ -46,7 +46,9 @@ impl Upgrade {
             None => self.of_worker(paths, version).await?,
         };
         for failed in before.baseline.iter().flat_map(|baseline| &baseline.failed) {
-            tracing::warn!("this check already fails before the upgrade, so it will not count against the new release: {failed}");
+            tracing::warn!(
+                "this check already fails before the upgrade, so it will not count against the new release: {failed}"
+            );
         }
         Ok(before)
     }
@@ -54,7 +56,7 @@ impl Upgrade {
     async fn refuse_findings(&self, prober: &Prober, version: &str) -> anyhow::Result<()> {
         let minor = Kubernetes::parse(version).unwrap_or_default().minor;
         let findings = match self.findings(prober, minor).await {
-            // Let an upgrade within the minor release proceed without the checks, because it may be the one that fixes the API.
+            // An upgrade within the same minor release proceeds even if the checks cannot run, because it may fix the broken API.
             Err(_) if minor == Kubernetes::default().minor && !self.dry_run => Vec::new(),
             findings => findings.context("cannot check the cluster")?,
         };

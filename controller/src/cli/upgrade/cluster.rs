@@ -54,8 +54,10 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
                 ),
                 "" => eprintln!("the cluster has its old release again"),
                 off => {
-                    eprintln!("the cluster has its old release again; these machines are offline, and will roll back when they \
-                        return: {off}")
+                    eprintln!(
+                        "the cluster has its old release again; these machines are offline, and will roll back when they \
+                        return: {off}"
+                    )
                 }
             }
             return Ok(());
@@ -68,7 +70,8 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     bail!("the rollback continues in the background, but is still waiting for {left}: see `k0s status` there")
 }
 
-/// Marks the running Plan as failed. A leader that runs `+k0s.100` does not read the rollout's record, and would continue it.
+/// Marks the running Plan as failed. A leader that runs `+k0s.100` does not read the rollout's record, and would otherwise
+/// continue the Plan.
 async fn stop_plan(client: &Client, rollout: &Rollout) -> kube::Result<()> {
     let plans = resource::Plan::api(client);
     let Some(object) = plans.get_opt(resource::NAME).await? else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! `--node-name` and `--node-ip`: the name and the addresses by which the cluster knows this machine.
 //!
-//! Invariant: the flags become the kubelet's `--hostname-override` and `--node-ip`, so everything that asks for the node's name or
-//! address gets the same answer for both spellings.
+//! Invariant: the flags become the kubelet's `--hostname-override` and `--node-ip`. Code that asks for the node's name or address
+//! therefore gets the same answer whether the user has given these flags or the kubelet's.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -41,7 +41,7 @@ impl IdentityFlags {
         Ok(())
     }
 
-    /// Adds the flags to the kubelet's arguments. Fails if `--kubelet-extra-args` has given one of them another value.
+    /// Adds the flags to the kubelet's arguments. Fails if `--kubelet-extra-args` sets one of these arguments to another value.
     pub fn add_to(&self, arguments: &mut BTreeMap<String, String>) -> anyhow::Result<()> {
         let addresses = (!self.node_ip.is_empty()).then(|| self.joined_addresses());
         for (flag, argument, value) in

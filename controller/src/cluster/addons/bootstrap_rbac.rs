@@ -26,8 +26,8 @@ pub fn objects() -> Vec<Value> {
     let approved = "system:certificates.k8s.io:certificatesigningrequests";
     [
         ("kubelet-bootstrap", "system:node-bootstrapper".to_owned(), Some("system:bootstrappers")),
-        // Upstream binds this role to all bootstrap tokens, which lets them claim any node name. Emptying the binding takes
-        // effect sooner than pruning it would.
+        // Upstream binds this role to all bootstrap tokens, which lets them claim any node name. Keep the binding but remove its
+        // subjects, because that takes effect sooner than pruning the binding.
         ("node-autoapprove-bootstrap", format!("{approved}:nodeclient"), None),
         ("node-autoapprove-certificate-rotation", format!("{approved}:selfnodeclient"), Some("system:nodes")),
     ]

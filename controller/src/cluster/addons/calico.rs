@@ -15,8 +15,8 @@ pub use definitions::definitions;
 pub const NODE: &str = "calico-node";
 const CONTROLLERS: &str = "calico-kube-controllers";
 const CNI_PLUGIN: &str = "calico-cni-plugin";
-/// Label of the DaemonSet, with the value `k0s`. It distinguishes our DaemonSet from one that the user has put into a stack
-/// of the same name.
+/// Label of the DaemonSet, with the value `k0s`. It distinguishes our DaemonSet from a Calico that the user has installed in a
+/// stack of the same name.
 pub const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const NODE_PROGRAM: &str = "/usr/bin/calico-node";
 

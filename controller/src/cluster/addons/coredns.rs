@@ -117,7 +117,7 @@ fn deployment(inputs: &Inputs<'_>, replicas: u32) -> Value {
     });
     let mut strategy = json!({"type": "RollingUpdate"});
     if replicas > 1 {
-        // Anti-affinity is only for several replicas: a single replica must be replaceable on its own node, and that node
+        // Use anti-affinity only with several replicas. A single replica must be replaceable on its own node, and that node
         // must be drainable.
         pod["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
             {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector},

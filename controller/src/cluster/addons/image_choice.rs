@@ -2,9 +2,10 @@
 //!
 //! The first of these that exists is used:
 //! 1. our build for this release, if every node has it;
-//! 2. the previously recorded image, while any node may have it (for another version: until all nodes have the published image);
+//! 2. the previously chosen image, as long as any node may have it. If that image is of another version, it is used only until
+//!    all nodes have the published image;
 //! 3. any build that every node has, if the published image cannot be pulled;
-//! 4. the image that the k0s project publishes.
+//! 4. the published image, which is the image that the k0s project publishes.
 //!
 //! A build from a later k0s release is never chosen, so rolling back the cluster also rolls back its add-ons.
 //! A node can report any image name, so only tags of our repository and of the k0s project's repository are ever chosen.
@@ -162,7 +163,7 @@ mod tests {
 
     const KUBERNETES: Kubernetes = Kubernetes { minor: 34, patch: 3 };
 
-    /// Returns a kube-proxy image: published (`p`), from this release (`a`, `b`), older (`o`), later (`l`), or foreign.
+    /// Returns a kube-proxy image: published (`p`), from this release (`a`, `b`), older (`o`), later (`l`), or from another registry.
     fn image(letter: char) -> String {
         match letter {
             'p' => "quay.io/k0sproject/kube-proxy:v1.34.3".to_owned(),

@@ -11,8 +11,8 @@ const CNI_DIR: &str = "/etc/cni/net.d";
 const CNI_FILE: &str = "/etc/cni/net.d/10-kuberouter.conflist";
 
 /// Script that installs the CNI configuration on a node. It rewrites the file only if the checksum has changed, because
-/// kube-router adds the node's address ranges to that file. Before the first write, it removes files of another network
-/// plugin that the kubelet would prefer. It also replaces an empty file, which a power cut can leave. The image has no `grep`.
+/// kube-router adds the node's address ranges to that file. Before the first write, it removes another network plugin's files,
+/// which the kubelet would prefer. It also replaces an empty file, which a power cut can leave. The image has no `grep`.
 const INSTALL_CONFIGURATION: &str = "\
 set -e
 file=/etc/cni/net.d/10-kuberouter.conflist
@@ -82,8 +82,8 @@ fn cluster_role(router: &KubeRouter) -> Value {
         json!({"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": read}),
         json!({"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": read}),
     ];
-    // Grant access to Leases only if needed: every node runs with this account, and Leases decide leadership and who owns a
-    // node name. The whole section is searched because a patch may also add the flag.
+    // Grant access to Leases only if kube-router runs its load balancer: every node runs with this account, and Leases decide
+    // leadership and who owns a node name. The whole section is searched because a patch may also add the flag.
     if format!("{router:?}").contains("run-loadbalancer") {
         rules.push(json!({"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["get", "create", "update"]}));
         rules.push(json!({"apiGroups": [""], "resources": ["services/status"], "verbs": ["update"]}));
@@ -144,7 +144,7 @@ fn arguments(inputs: &Inputs<'_>) -> Vec<String> {
         ("service-cluster-ip-range", crate::plan::joined(&cidrs)),
     ];
     if inputs.config.is_hardened() {
-        // Every user of the machine could change its routes through this port.
+        // Turn off GoBGP's admin port, through which every user of the machine could change the machine's routes.
         ours.push(("gobgp-admin-port", "0".to_owned()));
     }
     if spec.primary_address_family() == AddressFamily::Ipv6 {

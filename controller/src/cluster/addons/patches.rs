@@ -107,7 +107,7 @@ fn merge_list(field: &str, list: &mut Value, changes: &[Value]) -> Result<(), St
         let key = keys.iter().find(|key| map.contains_key(**key));
         let Some(key) = key else {
             if directive == Some("replace") && map.len() == 1 {
-                // The whole list is replaced by the other items.
+                // The directive `replace` means that the other items of the patch replace the whole list.
                 items.clear();
                 continue;
             }

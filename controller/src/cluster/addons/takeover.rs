@@ -19,7 +19,7 @@ use crate::cluster::objects::LAST_APPLIED;
 use crate::config::Patch;
 use crate::kubernetes::reconcile::api;
 
-/// Annotation of a workload that has kept upstream's template. It holds the digest of our equivalent template.
+/// Annotation of a workload that has kept upstream's pod template. It holds the digest of our equivalent template.
 const STANDS_FOR: &str = "k0s.k0sproject.io/template-digest";
 /// ConfigMaps that are kept together with their stack's pod template: kube-proxy exits when its file changes, and
 /// kube-router reads its file only at startup.
@@ -85,7 +85,7 @@ pub fn keep_running_pods(objects: &mut [Value], running: &[Value], patches: &[Pa
                 map["data"] = last(map)["data"].clone();
             }
         }
-        // The shared shim marks a template as ours.
+        // Only our templates use the shared containerd shim, so a template without it is upstream's.
         if !shares_a_shim(workload) {
             workload["metadata"]["annotations"][STANDS_FOR] = digest.into();
         }

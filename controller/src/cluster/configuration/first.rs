@@ -1,7 +1,7 @@
 //! Creates the ClusterConfig object from the leader's `k0s.yaml`, unless the object exists.
 //!
-//! Each leader does this only once, because `kubectl replace --force` deletes the object first, and `k0s.yaml` may be older
-//! than the deleted object.
+//! Each leader does this only once. `kubectl replace --force` deletes the object for a moment, and it must not be recreated from
+//! a `k0s.yaml` that may be older than the deleted object.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::PostParams;

@@ -19,7 +19,7 @@ use crate::config::{Cidr, K0sConfig, Provider};
 use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, named};
 use crate::plan::joined;
 
-/// A service range with more host bits has room for more services than Kubernetes supports, so its use is not watched.
+/// The use of a service range with more host bits than this is not watched. It has room for more services than Kubernetes supports.
 const WATCHED_HOST_BITS_MAX: u8 = 16;
 /// If the user passes one of these kube-controller-manager arguments, the user is responsible for the nodes' pod ranges.
 const POD_RANGE_ARGUMENTS: [&str; 2] = ["allocate-node-cidrs", "cluster-cidr"];
@@ -93,7 +93,8 @@ impl Part for Ranges {
         if let Some((ranges, addresses)) = &self.of_services {
             let ranges = ranges.read().describe("cannot check the ranges")?.into_values().flatten();
             facts.service_ranges = ranges.filter_map(|range| range.parse().ok()).collect();
-            facts.service_addresses = addresses.read().describe("cannot check the ranges")?.into_values().collect();
+            facts.service_addresses =
+                addresses.read().describe("cannot check the ranges")?.into_values().collect();
         }
         Ok(facts)
     }

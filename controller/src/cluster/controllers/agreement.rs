@@ -1,5 +1,5 @@
-//! Warns about every other controller whose guards or address ranges differ from this controller's. `config::common` compares them.
-//! It also warns if this controller has a different CA than the leader.
+//! Warns about every other controller whose security settings or address ranges differ from this controller's. `config::common`
+//! compares them. It also warns if this controller has a different CA than the leader.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -50,7 +50,7 @@ impl Part for Agreement {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        // `rotation::certificates` reports a missing file.
+        // Ignore a missing file here, because `rotation::certificates` reports it.
         let cas = std::fs::read_to_string(&self.ca_file).ok().zip(self.published.only()?);
         let has_other_ca = cas.is_some_and(|(own, published)| !share_a_key(&own, &published));
         Ok(Facts { own: self.own.clone(), all: self.all.read()?.into_values().collect(), has_other_ca })
@@ -62,7 +62,7 @@ impl Part for Agreement {
             let message = "this controller's pki/ca.crt is not the CA of the leading controller, so clients reach only some controllers";
             decision.problem(Subject::warning(SUBJECT).key("CA").remedy(remedy), message);
         }
-        // This controller's own lease may still have the settings of its last start.
+        // Skip this controller's own lease, which may still have the settings of its previous start.
         for other in all.iter().filter(|other| (&other.node, other.address) != (&own.node, own.address)) {
             let Some((here, there)) = own.settings.as_ref().zip(other.settings.as_ref()) else { continue };
             let mut sentences = Vec::new();

@@ -88,7 +88,7 @@ impl ApiEndpoints {
         let endpoints = json!({
             "apiVersion": "v1",
             "kind": "Endpoints",
-            // The slice is written here, too, so kube-controller-manager need not derive one.
+            // k0s writes the EndpointSlice too, so kube-controller-manager need not derive it from the Endpoints.
             "metadata": {"name": NAME, "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
             "subsets": [{"addresses": listed, "ports": self.ports()}],
         });
@@ -152,8 +152,13 @@ impl Part for ApiEndpoints {
             addresses.into_iter().filter(|address| address.is_ipv6() == is_ipv6).collect();
         if of_family.is_empty() {
             let family = family(is_ipv6);
-            return decision.problem(subject, format!("{FAILURE}: the host has no {family} address, \
-                which the service kubernetes needs, so pods cannot reach the API"));
+            return decision.problem(
+                subject,
+                format!(
+                    "{FAILURE}: the host has no {family} address, \
+                which the service kubernetes needs, so pods cannot reach the API"
+                ),
+            );
         }
         decision.step(subject.key("slice"), Step::Slice(of_family));
     }

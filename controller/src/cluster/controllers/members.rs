@@ -115,7 +115,8 @@ impl Part for EtcdMembers {
         written.describe("cannot update it")
     }
 
-    /// Records only the first failure. Controllers may fail for different reasons, and would keep overwriting each other.
+    /// Records only the first failure in the object. Controllers may fail for different reasons, and would keep overwriting each
+    /// other's messages.
     async fn show(&self, (change, object): &(Change, EtcdMember), failure: &str) -> kube::Result<()> {
         if !matches!(change, Change::Remove(_)) || object.status.reconcile_status.as_deref() == Some(FAILED) {
             return Ok(());
@@ -151,8 +152,8 @@ impl EtcdMembers {
         self.set_status(&written, &object.status).await
     }
 
-    /// Removes the member, unless it is this controller's own, which could not record the result of its removal. The own member
-    /// only hands over the leadership, and another controller removes it.
+    /// Removes the member. A controller does not remove its own member, because it could not record the result afterwards. It only
+    /// hands over the raft leadership, and another controller removes the member.
     async fn remove(&self, object: &EtcdMember, member: &Member) -> Result<(), Failure> {
         let (status, group) =
             tokio::try_join!(self.members.status(), self.members.list()).map_err(failure)?;
@@ -169,13 +170,17 @@ impl EtcdMembers {
             permit::with(&self.surveyor, Operation::Leave, |_| self.members.remove(member.id)).await;
         removed_now.map_err(|refusal| Failure::Transient(refusal.to_string()))?.map_err(failure)?;
         move_record::forget_member(&self.members, member).await;
-        tracing::info!("removed the controller {} from the datastore, as its EtcdMember requests", member.name);
+        tracing::info!(
+            "removed the controller {} from the datastore, as its EtcdMember requests",
+            member.name
+        );
         Ok(self.record_removal(object, &removed(object, &now())).await?)
     }
 
     async fn record_removal(&self, object: &EtcdMember, status: &Status) -> kube::Result<()> {
         api::optional(self.control_nodes.delete(&object.name_any(), &DeleteParams::default()).await)?;
-        // A removed member cannot release its own lease. Delete it only if exactly one matches: machines may share a name.
+        // A removed member cannot release its own lease. Delete the lease only if it is the only one with this node name, because
+        // machines may share a name.
         let mut listed = controller_list::list(&self.leases.clone().into_client()).await?;
         listed.retain(|controller| controller.node == object.name_any());
         if let [Controller { lease, .. }] = &listed[..] {

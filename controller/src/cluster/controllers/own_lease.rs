@@ -26,7 +26,7 @@ use crate::operation::upgrade_record::UpgradeRecord;
 use crate::virtual_address::SEVERAL_HOLDERS;
 
 const SUBJECT: &str = "lease of this controller";
-/// Renewal interval during the trial of an upgrade. It is short because other operations wait until the lease shows that the
+/// Renewal interval while a new release is on trial. It is short because other operations wait until the lease shows that the
 /// trial has ended.
 const TRIAL_RENEWED_EVERY: Duration = Duration::from_secs(1);
 
@@ -34,7 +34,7 @@ pub struct Controllers {
     cx: Context,
     leases: Api<Lease>,
     others: Memory<BTreeMap<String, Sighting>>,
-    /// For each other lease that claims a virtual IP of this controller, its resource version when the claim was first seen.
+    /// The other leases that claim a virtual IP of this controller, each with its resource version when the claim was first seen.
     rivals: Memory<BTreeMap<String, Option<String>>>,
 }
 
@@ -122,7 +122,8 @@ impl Controllers {
     }
 }
 
-/// The controllers that have stopped, or whose leases have expired. `others` has a sighting of every lease but this controller's.
+/// Returns the controllers that have stopped, or whose leases have expired. `others` has the last observation of every lease
+/// except this controller's own.
 fn not_running(all: &[Lease], others: &BTreeMap<String, Sighting>, now: Instant) -> Vec<Controller> {
     let runs = |lease: &&Lease| {
         others.get(&leases::key(lease)).is_none_or(|seen| seen.is_held() && now < seen.expires())
@@ -188,7 +189,9 @@ impl Part for Controllers {
             let subject = Subject::error(format!("virtual address {address}")).remedy(SEVERAL_HOLDERS);
             decision.problem(
                 subject,
-                format!("{other} holds it, too: the two controllers do not receive each other's VRRP packets"),
+                format!(
+                    "{other} holds it, too: the two controllers do not receive each other's VRRP packets"
+                ),
             );
         }
         for Controller { node, lease, .. } in down {

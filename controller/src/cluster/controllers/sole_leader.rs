@@ -18,7 +18,7 @@ pub async fn announce(cx: &Context) -> kube::Result<()> {
     for name in
         [KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER].into_iter().filter(|name| !cx.settings.disables(name))
     {
-        // The components also write their identity as the host name followed by an underscore.
+        // Use the same form of identity as the components, which begins with the host name and an underscore.
         let spec = Some(LeaseSpec {
             holder_identity: Some(format!("{}_sole", cx.settings.host_name)),
             ..LeaseSpec::default()

@@ -1,4 +1,4 @@
-//! This leader's attempts at a chart's current settings, and the conditions that follow from them. Pure.
+//! This leader's attempts to deploy a chart with its current settings, and the Chart's conditions that follow from them. Pure.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::kubernetes::resources::chart::{Chart, Condition};
 
 /// Changing this annotation makes k0s retry a stalled chart.
 pub const RETRY: &str = "helm.k0sproject.io/retry";
-/// Limit of failed attempts that have changed the cluster. Attempts that could not fetch the chart are retried forever.
+/// Limit of failed attempts. Only attempts that have changed the cluster count: a failure to fetch the chart is retried forever.
 const FAILURES_MAX: u32 = 10;
 /// How long a failing chart blocks charts of a higher order. It is limited because the failing chart may depend on them.
 const HOLDS_UP_FOR: Duration = Duration::from_secs(45);
@@ -26,7 +26,7 @@ pub struct Attempts {
     pub is_slow: bool,
 }
 
-/// Returns a string that changes whenever anything changes that might fix a failing chart.
+/// Returns a string that changes with every change that might fix a failing chart.
 pub fn edition(chart: &Chart) -> String {
     format!(
         "{:?}",
@@ -55,7 +55,7 @@ impl Attempts {
     }
 }
 
-/// Returns the conditions `Ready`, `Failed` and `Stalled`. `wait` is a message that names the chart that this one waits for.
+/// Returns the conditions `Ready`, `Failed` and `Stalled`. If this chart waits for another chart, `wait` is a message that says so.
 pub fn conditions(
     chart: &Chart,
     attempts: Option<&Attempts>,

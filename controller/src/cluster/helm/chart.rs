@@ -8,7 +8,7 @@ use crate::kubernetes::resources::chart::{Chart, Spec};
 pub const FINALIZER: &str = "helm.k0sproject.io/uninstall-helm-release";
 /// Annotation with the [`Chart::digest`] that is deployed. It is empty from the start of an operation until one succeeds.
 pub const DEPLOYED: &str = "helm.k0sproject.io/deployed";
-/// Annotation with `NAMESPACE/NAME` of a release that this object has begun to install, and so may uninstall.
+/// Annotation with the `NAMESPACE/NAME` of a release that k0s has begun to install for this object. k0s may uninstall that release.
 pub const CREATED: &str = "helm.k0sproject.io/created";
 
 pub fn sha256(text: &str) -> String {

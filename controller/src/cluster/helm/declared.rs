@@ -27,11 +27,11 @@ use crate::kubernetes::resources::chart::{self as resource, Chart, ConfigFrom, N
 pub const ANNOTATION: &str = "helm.k0sproject.io/charts";
 /// Prefix of the names of the Chart objects.
 pub const PREFIX: &str = "k0s-addon-chart-";
-/// Annotation that marks an object whose chart has been in a configuration. An object from upstream k0s lacks it until then,
-/// so a `k0s.yaml` that never had the chart does not cause its deletion.
+/// Annotation that marks an object whose chart has been in a configuration. An object from upstream k0s gets it only when this
+/// k0s finds the chart in a configuration, so a `k0s.yaml` that never had the chart does not cause the object's deletion.
 pub const DECLARED: &str = "helm.k0sproject.io/declared";
-/// A lease of upstream k0s does not list its controller's charts. For this long after a renewal, that controller is assumed to
-/// have any chart.
+/// A lease of upstream k0s does not list its controller's charts. For this long after a renewal of the lease, any chart is assumed
+/// to be in that controller's `k0s.yaml`.
 const UNKNOWN_FILE_COUNTS_FOR: Duration = Duration::from_secs(120);
 
 /// Maps the lease name of each other controller, running or stopped, to its [`summary`], or to `None` if its charts are unknown.
@@ -133,7 +133,7 @@ pub fn is_dropped(object: &Chart, helm: &Helm, others: &OtherFiles) -> bool {
         && !others.values().any(has_it)
 }
 
-/// The releases that this configuration would install, change or uninstall.
+/// Lists the releases that this configuration would install, change or uninstall.
 pub fn differences(helm: &Helm, objects: &[Chart]) -> Vec<String> {
     let essence = |spec: &Spec| {
         (
@@ -162,10 +162,10 @@ impl Declaration {
         let was_declared = object.annotations_mut().insert(DECLARED.to_owned(), "true".to_owned()).is_some();
         let old = std::mem::replace(&mut object.spec, self.spec.clone());
         if old.chart_name != self.spec.chart_name {
-            // The status that upstream k0s has left does not say which chart is deployed.
+            // Mark the new chart as not deployed, because the status that upstream k0s has left does not say which chart is deployed.
             object.annotations_mut().entry(chart::DEPLOYED.to_owned()).or_default();
         }
-        // `k0s.yaml` has no such field, so keep the object's value.
+        // `k0s.yaml` has no `valuesFrom`, so keep the object's value.
         object.spec.values_from.clone_from(&old.values_from);
         // Keep the old text if it has the same values: upstream k0s indents them differently.
         let values = |spec: &Spec| config::document::parse_all(spec.values.as_bytes()).ok();

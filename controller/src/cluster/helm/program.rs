@@ -24,7 +24,7 @@ use crate::os::blocking::blocking;
 
 /// Time limit for a Helm command that does not wait for pods.
 pub const COMMAND_WITHIN: Duration = Duration::from_secs(180);
-/// A shorter password is not redacted: that would also garble other words, and so reveal the password.
+/// A password shorter than this is not redacted. Redacting it would also garble other words, and so reveal the password.
 const HIDDEN_BYTES_MIN: usize = 6;
 const ERROR_BYTES_MAX: usize = 1500;
 
@@ -79,7 +79,8 @@ impl Program {
     }
 }
 
-/// Returns the parent of the home directories. The run directory is in memory, and a repository index can be too large for it.
+/// Returns the parent of the home directories. It is not in the run directory, which is in memory and can be too small for a
+/// repository index.
 fn homes(paths: &Paths) -> PathBuf {
     paths.data_dir.join("helm-operations")
 }

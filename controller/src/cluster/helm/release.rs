@@ -11,7 +11,7 @@ use super::program::{COMMAND_WITHIN, Home, Program};
 use super::stored::Stored;
 use crate::kubernetes::reconcile::{Failure, api};
 
-/// Description of the revision that gives the objects of a failed installation new settings.
+/// Description of the Helm revision that applies new settings to the objects of a failed installation.
 const ADJUSTED: &str = "k0s has prepared another attempt at the installation";
 /// Helm applies its timeout to each of these steps: hooks before, resources, hooks after.
 const TIMED_STEPS: u32 = 3;
@@ -57,7 +57,8 @@ impl Release {
     /// Prepares an unsuccessful installation for `helm install --replace`, which runs the installation hooks again.
     ///
     /// Uninstalling instead would delete the chart's CRDs and volumes, with all the data that others have put there. A new
-    /// installation adopts the existing objects but removes none of their fields, so an upgrade without hooks does that first.
+    /// installation adopts the existing objects but removes none of their fields, so an upgrade without hooks first removes the
+    /// fields that are no longer wanted.
     pub async fn prepare_replacement(
         &self,
         client: &Client,
@@ -103,7 +104,7 @@ impl Release {
     }
 
     async fn mark_failed(&self, client: &Client, history: &[Revision]) -> Result<(), Failure> {
-        // Mark all revisions, because a superseded revision would be mistaken for one that can be rolled back to.
+        // Mark all revisions as failed, because a superseded revision would be mistaken for a valid target of a rollback.
         for revision in history.iter().filter(|revision| revision.status != "failed") {
             self.stored(client).mark_failed(revision.revision).await?;
         }

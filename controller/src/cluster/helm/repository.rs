@@ -13,7 +13,7 @@ use crate::config::Repository;
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::chart::{Chart, NAMESPACE, SecretRef};
 
-/// The name under which Helm knows the repository. The user's name is not used, because it could also name a directory.
+/// The name under which Helm knows the repository. The configured name is not used, because it could also name a directory.
 const NAME: &str = "k0s-repository";
 
 fn host(url: &str) -> &str {
@@ -31,7 +31,7 @@ pub fn of_chart<'a>(chart: &str, repositories: &'a [Repository]) -> Option<&'a R
         true => host(&repository.url) == host(chart),
         false => !is_path(chart) && repository.name == host(chart),
     });
-    // Harbor and Nexus serve OCI and HTTP repositories on the same host, so prefer the one of the chart's kind.
+    // Harbor and Nexus serve OCI and HTTP repositories on the same host, so prefer the repository of the same type as the chart.
     fitting.min_by_key(|repository| repository.url.starts_with("oci://") != chart.starts_with("oci://"))
 }
 

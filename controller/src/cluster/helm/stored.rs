@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::reconcile::{Describe, Failure, api};
 
-/// Kinds that hold no data, and may be in the way when the values no longer ask for them.
+/// Kinds that an upgrade may delete. They hold no data, and may cause conflicts if they stay when the values no longer ask for them.
 const REMOVABLE: [&str; 12] = [
     "APIService",
     "CronJob",
@@ -77,7 +77,10 @@ impl Stored<'_> {
         };
         let secret = self.secrets.get(&name).await?;
         let patch = patch(secret).ok_or_else(|| format!("cannot read Helm's Secret {name}"))?;
-        api::merge(&self.secrets, &name, patch).await.map(drop).describe("cannot update the revision in Helm's Secret")
+        api::merge(&self.secrets, &name, patch)
+            .await
+            .map(drop)
+            .describe("cannot update the revision in Helm's Secret")
     }
 }
 

@@ -43,7 +43,7 @@ pub async fn obstacle(
                 .map(|workload| (kind.kind.clone(), workload)),
         );
     }
-    // Hook Jobs need a list of their own, because Helm does not annotate them with their release.
+    // List the hook Jobs separately, because Helm does not annotate them with their release.
     let mut hooks = api::list(
         &Api::namespaced_with(client.clone(), &api::path_segment(namespace), &jobs),
         ListParams::default(),

@@ -1,7 +1,7 @@
 //! Makes the nodes pull an add-on's new image, and keeps the add-on on its old image until every node has the new one.
 //!
 //! A node has an image if it reports the image, or if it has created a container from it. The second test works with any
-//! runtime, registry and k0s release on the node: it uses a pod with that image and a command that does not exist.
+//! runtime, registry and k0s release on the node. It uses a pod with that image, whose command does not exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::cluster::objects::STACK;
 use crate::kubernetes::reconcile::api;
 
 pub const PULL_WITHIN: Duration = Duration::from_secs(1800);
-/// The reasons in a waiting container's status that mean that its image cannot be pulled.
+/// The `reason` values with which a waiting container reports that its image cannot be pulled.
 pub const CANNOT_PULL: [&str; 3] = ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull"];
 /// Time for a kubelet to notice its pod.
 const NOTICED_WITHIN: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ fn parts(image: &str) -> Option<(&str, &str)> {
     image.rsplit('/').next()?.split_once(':')
 }
 
-/// Returns the running image that has the same name as `wanted` but another tag, unless `wanted` already runs.
+/// Returns the running image that has the same name as `wanted` but another tag. Returns `None` if `wanted` already runs.
 pub fn replaced<'a>(wanted: &str, running: &'a [String]) -> Option<&'a String> {
     let (name, tag) = parts(wanted).filter(|_| !running.iter().any(|image| image == wanted))?;
     running.iter().find(|image| parts(image).is_some_and(|other| other.0 == name && other.1 != tag))

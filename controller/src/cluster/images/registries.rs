@@ -1,7 +1,7 @@
 //! Turns `spec.registries` into containerd's files, and keeps them in a Secret that nodes may read.
 //!
-//! Invariant: a registry whose CA or login cannot be read keeps its previous files, and does not block other registries. The
-//! setting and the files and Secrets that it names are read again in every round, so no change needs a restart.
+//! Invariant: a registry whose CA or login cannot be read keeps its previous files, and does not block other registries. Every
+//! round reads `spec.registries` again, together with the files and Secrets that it names, so no change needs a restart.
 
 mod hosts_file;
 
@@ -156,7 +156,7 @@ fn authorization(text: &str, host: &str) -> Option<String> {
     Some(login::basic(user, password))
 }
 
-/// Says that the files do not fit into the Secret, and names the registry with the largest CA.
+/// If the files do not fit into the Secret, returns a message that says so and names the registry with the largest CA.
 fn oversize(
     wanted: Option<&Directories>,
     registries: &[(Registry, Result<Access, Failure>)],
@@ -196,8 +196,9 @@ impl Part for Registries {
         for (registry, access) in &registries {
             if let Err(failure) = access {
                 decision.failed(
-                    Subject::error(format!("{SUBJECT}: {}", registry.host))
-                        .remedy("correct this setting; until then, nodes keep their last settings for this registry"),
+                    Subject::error(format!("{SUBJECT}: {}", registry.host)).remedy(
+                        "correct this setting; until then, nodes keep their last settings for this registry",
+                    ),
                     failure.clone(),
                 );
             }

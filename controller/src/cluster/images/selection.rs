@@ -1,7 +1,7 @@
-//! Chooses between our builds of the system images and the k0s project's, and records the choice in the cluster.
+//! Chooses between our builds of the system images and the k0s project's builds, and records the choice in the cluster.
 //!
-//! Invariant: the cluster switches to an image that no registry has only when every node has reported that image, and the
-//! choice is recorded before a manifest names the image. `addons::image_choice` decides, `pulls` delays a change, and `stacks`
+//! Invariant: if no registry has an image, the cluster switches to it only when every node has reported that image. The choice
+//! is recorded before a manifest names the image. `addons::image_choice` decides, `pulls` delays a change, and `stacks`
 //! substitutes the result for the defaults of `spec.images`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,9 +35,10 @@ const SUBJECT: &str = "system images";
 const IMAGES_MAX: usize = 64;
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const PULL_AGAIN_AFTER: Duration = Duration::from_secs(600);
-/// Lower than a part's limit of concurrent steps, to leave room for the step that publishes the choice.
+/// Limit of concurrent pulls. It is below a part's limit of concurrent steps, to leave room for the step that publishes the choice.
 const PULLS_IN_FLIGHT_MAX: usize = 16;
-/// How long to wait for a cluster's first nodes to report their images. Nodes of earlier releases and of upstream k0s never do.
+/// How long to wait for a cluster's first nodes to report their images. Nodes of earlier releases and of upstream k0s never report
+/// their images.
 const REPORTED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Keeps the pods of these objects from being scheduled.
@@ -52,7 +53,7 @@ pub fn hold_back(objects: &mut [Value]) {
 pub struct ImageNames {
     cx: Context,
     nodes: Cache<Option<Vec<String>>>,
-    /// The system pods, while an image is about to change or has just changed.
+    /// The system pods. They are watched only while an image is about to change or has just changed.
     pods: OnDemand<Use>,
     rollout: Cache<Stage>,
     reports: Memory<Reports>,
@@ -142,7 +143,7 @@ impl Facts {
                 );
                 decision.again_after = Some(PULL_AGAIN_AFTER / 10);
             }
-            // kube-proxy must not be newer than an API server.
+            // Also hold kube-proxy back while the API servers emulate an earlier release, because it must not be newer than they are.
             if !pulls.is_empty() || self.is_emulated && wanted.contains("/kube-proxy:") {
                 held.insert(wanted, running.clone());
             }
@@ -214,7 +215,8 @@ impl Part for ImageNames {
         let is_provisional = facts.nodes.is_empty() || facts.awaits_reports;
         decision.again_after = facts.has_trials.then_some(2 * LOOK_AGAIN_AFTER);
         let held = facts.hold(&choices, decision);
-        // This controller's own node registers in a moment. Its pods start sooner if no provisional choice must be replaced.
+        // If this controller runs pods, publish no provisional choice. Its own node registers in a moment, and the system pods
+        // start sooner if no provisional choice must be replaced.
         let publish =
             (!(is_provisional && facts.runs_pods)).then_some(Chosen { nodes, choices, is_provisional, held });
         decision.step(Subject::warning(SUBJECT), Step::Choose { record, publish });
@@ -235,7 +237,9 @@ impl Part for ImageNames {
         };
         if let Some(choices) = record {
             let record = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": RECORD}, "data": choices});
-            api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &record).await.describe("cannot record the chosen images")?;
+            api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &record)
+                .await
+                .describe("cannot record the chosen images")?;
             tracing::info!("{} system images come from the nodes' bundles now", choices.len());
         }
         self.cx.images.send_if_modified(|last| std::mem::replace(last, publish.clone()) != *publish);

@@ -1,7 +1,8 @@
-//! Rolls an add-on back to its previous image if the new image keeps crashing while no upgrade is in progress to notice that.
+//! Rolls an add-on back to its previous image if the new image keeps crashing, and no upgrade is in progress to notice the crashes.
 //!
-//! This happens when the k0s binary was replaced by hand, or when the last node gets the image long after a Plan. The verdict
-//! is kept only in the leader's memory, so the next leader tries the image once more.
+//! This happens when the k0s binary was replaced by hand, or when the last node gets the image long after a Plan. The period in
+//! which a new image is watched is its *trial*. The verdict is kept only in the leader's memory, so the next leader tries the
+//! image once more.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub struct Use {
 
 #[derive(Default)]
 pub struct Trials {
-    /// Maps each watched new image to the image that worked before it, and to the time when that was last seen working.
+    /// Maps each watched new image to the previous image, and to the time when the previous image was last seen working.
     open: BTreeMap<String, (String, Instant)>,
     /// Maps each failed new image to the previous image that runs in its place.
     pub failed: BTreeMap<String, String>,

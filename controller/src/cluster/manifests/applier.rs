@@ -34,11 +34,11 @@ use write::Written;
 
 /// Time limit for a new CRD to become established (as in upstream k0s).
 const ESTABLISHED_WITHIN: Duration = Duration::from_secs(5);
-/// Objects and stacks are applied in order. If one of them takes longer than this, the next starts concurrently.
+/// Objects and stacks are applied in order. If an object or a stack takes longer than this, the next one starts concurrently.
 pub const TURN: Duration = Duration::from_secs(2);
 /// Limit of concurrent writes for one stack. Further objects wait.
 const WRITES_MAX: usize = 16;
-/// Namespaces that Kubernetes refuses to delete, or recreates.
+/// Namespaces that Kubernetes either refuses to delete, or creates again.
 const PERMANENT: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
 pub struct Applier {
@@ -148,7 +148,7 @@ impl Applier {
     async fn apply_object(&self, stack: &str, kind: &Kind, manifest: &Manifest) -> Result<Written, String> {
         let mut id = Id::of(manifest);
         id.namespace = id.namespace.filter(|_| kind.is_namespaced);
-        // Note the object first, because a request that fails may still have created it.
+        // Add the object to the ledger first, because a request that fails may still have created the object.
         self.ledger().suspect(&id, stack, &kind.resource);
         let api = self.api(&kind.resource, &id);
         let written = match is_only_extended(stack, &id) {
@@ -160,7 +160,9 @@ impl Applier {
             return Ok(written);
         }
         for other in self.ledger().stacks_with(&id).filter(|other| *other != stack) {
-            tracing::warn!("{id} is in the stacks {other} and {stack}; the version from {stack} is now applied");
+            tracing::warn!(
+                "{id} is in the stacks {other} and {stack}; the version from {stack} is now applied"
+            );
         }
         if id.is_definition() {
             let definitions: Api<CustomResourceDefinition> = Api::all(self.client.clone());
@@ -186,8 +188,8 @@ impl Applier {
         pruned
     }
 
-    /// Deletes an object, unless it now has another owner. An object that a stack declares or needs is kept, and remains a
-    /// leftover in the ledger.
+    /// Deletes an object, unless it now has another owner. An object that a stack declares or needs is kept, and the ledger still
+    /// lists it as a leftover (an object that is no longer in its stack's manifests).
     async fn delete(&self, stack: &str, id: &Id, resource: &ApiResource) -> kube::Result<()> {
         let api = self.api(resource, id);
         let name = api::path_segment(&id.name);
@@ -202,7 +204,9 @@ impl Applier {
                 return Ok(());
             }
             if self.ledger().is_needed(id, &live.data) {
-                tracing::debug!("{id} is no longer in stack {stack}, but is kept while objects of a stack need it");
+                tracing::debug!(
+                    "{id} is no longer in stack {stack}, but is kept while objects of a stack need it"
+                );
                 return Ok(());
             }
             let uid = Preconditions { uid: live.uid(), resource_version: None };

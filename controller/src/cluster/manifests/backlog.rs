@@ -17,7 +17,7 @@ pub struct Backlog {
     pub has_workloads: watch::Sender<bool>,
     /// True once the objects of all kinds are listed in the ledger.
     pub has_inventory: watch::Sender<bool>,
-    /// Sending on this channel makes the manifests be read again.
+    /// Sending on this channel requests that the manifests are read again.
     pub read_again: watch::Sender<()>,
 }
 

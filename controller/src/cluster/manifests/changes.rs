@@ -17,7 +17,7 @@ use super::{entries, is_hidden};
 
 /// Files are read only after this long without a change, because an editor may write them in several steps.
 const QUIET: Duration = Duration::from_secs(1);
-/// Maximum time to wait for such a quiet period.
+/// Maximum time to wait for a period of [`QUIET`] without changes.
 const QUIET_WITHIN: Duration = Duration::from_secs(10);
 /// Polling interval for cases in which the kernel reports no changes.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -77,7 +77,7 @@ impl Changes {
         self.must_poll = !directory.exists() || paths.iter().any(|path| path.is_symlink());
         for path in paths {
             match inotify::add_watch(inotify, &path, flags) {
-                // These errors are reported when the path is read.
+                // Ignore these errors here, because they are reported when the path is read.
                 Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::ACCESS) => {}
                 Err(error) => {
                     tracing::warn!(

@@ -1,4 +1,4 @@
-//! Holds back restored files that may be older than the restored objects, so that applying them undoes no changes.
+//! Holds back restored manifest files, which may be older than the restored objects. Applying them could undo later changes.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Reports nodes that have the same address, and tells each of them in an annotation, because a node cannot read other nodes.
+//! Reports nodes that have the same address. Each of these nodes is told through an annotation, because it cannot read other nodes.
 //!
 //! Every controller derives the same annotations from the Node objects, so their writes do not conflict.
 

@@ -37,7 +37,7 @@ const NODE_PREFIX: &str = "system:node:";
 pub struct Reserved {
     /// Names of the `kubernetes` service, which no node may have.
     of_service: BTreeSet<Name>,
-    /// The machines of controllers, running or not, may have each other's names.
+    /// All controllers, running or not. The node on a controller's machine may have the names of any controller.
     controllers: Vec<Controller>,
 }
 
@@ -68,7 +68,7 @@ impl Reserved {
         };
         match (self.controllers.iter().find(has_it), name) {
             (Some(controller), _) => Err(Broken::OfController(text, controller.node.clone())),
-            // These names are allowed if they are the node's own name.
+            // `kubernetes` and `localhost` are allowed only as the node's own name.
             (None, Name::Dns(name))
                 if ["kubernetes", "localhost"].contains(&name.as_str()) && name != node =>
             {
@@ -204,7 +204,7 @@ fn requester(spec: &CertificateSigningRequestSpec) -> &str {
     spec.username.as_deref().unwrap_or_default()
 }
 
-/// A rule that a request breaks. The first rules are those of Kubernetes for this signer.
+/// A rule that a request breaks. The first variants are Kubernetes' own rules for the signer of kubelet serving certificates.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Broken {
     #[error("it is not a certificate request in PEM form")]

@@ -29,7 +29,7 @@ pub struct Facts {
     period: Option<Duration>,
 }
 
-/// The name of a node, and a patch for it. The patch triggers the watch, which starts a round for the node's next step.
+/// The name of a node, and a patch for that node. The patch causes a watch event, which starts a round for the node's next step.
 #[derive(Debug)]
 pub enum Step {
     SetAddresses(String, Value),

@@ -37,8 +37,8 @@ const RETRY_EVERY: Duration = Duration::from_secs(5);
 const DENY_AFTER: Duration = Duration::from_secs(300);
 /// Limit of requests that wait for their name to become free. Further requests are denied at once.
 const WAITING_MAX: usize = 100;
-/// Limit of new requests that are examined in one round. A round has time to answer only about this many before the next round
-/// examines the rest again.
+/// Limit of new requests that are examined in one round. A round has time to answer only about this many requests, and the next
+/// round would have to examine the others again.
 const NEW_MAX: usize = 16;
 
 pub struct NodeNames {
@@ -83,7 +83,7 @@ pub enum Answer {
 
 impl NodeNames {
     pub fn new(cx: Context, watches: &mut Watches) -> NodeNames {
-        // Renewals have no claim: kube-controller-manager approves them.
+        // A request for a renewal claims no name and is skipped, because kube-controller-manager approves it.
         let undecided = |request: CertificateSigningRequest| {
             Some((Claim::of(&request.spec).filter(|_| !is_decided(&request))?, request))
         };
@@ -209,8 +209,8 @@ impl Part for NodeNames {
     }
 }
 
-/// Chooses the requests to examine, oldest first. A new request whose answer has failed goes behind those with fewer failures, so
-/// that requests which keep failing cannot block other machines.
+/// Chooses the requests to examine, oldest first. If answering a new request has failed, it is sorted after the requests with
+/// fewer failures, so that requests which keep failing cannot block other machines.
 fn for_this_round(mut requests: Vec<Request>, failures: &Failures) -> Vec<Request> {
     requests.sort_by_key(|(_, request)| request.creation_timestamp());
     let (refused, mut new): (Vec<_>, Vec<_>) =

@@ -1,5 +1,5 @@
-//! Reports nodes that are not ready, and nodes whose kubelet this controller's API server cannot reach, as it must for
-//! `kubectl logs`.
+//! Reports nodes that are not ready, and nodes whose kubelet this controller's API server cannot reach. The API server must reach
+//! the kubelet for `kubectl logs`.
 //!
 //! This part writes nothing. It sends each node of a large cluster one request a minute, and notices a broken tunnel within
 //! two minutes.
@@ -18,7 +18,8 @@ use crate::kubernetes::reconcile::{Cache, Decision, Failure, Memory, Part, Subje
 
 const ASK_EVERY: Duration = Duration::from_secs(15);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Up to this many nodes, or failing nodes, are probed in every round. With more, each is probed at the longer interval.
+/// If the cluster has at most this many nodes, all are probed in every round. The same holds for at most this many failing nodes.
+/// Otherwise each node is probed at the longer interval.
 const FEW: usize = 16;
 const ASK_ONE_OF_MANY_EVERY: Duration = Duration::from_secs(60);
 const IN_FLIGHT_MAX: usize = 64;
@@ -157,7 +158,7 @@ fn due(nodes: &mut BTreeMap<String, Seen>, now: Instant) -> Vec<(&String, &mut S
     };
     let mut due = Vec::from_iter(nodes.iter_mut().filter(|(_, seen)| is_due(seen)));
     due.sort_by_key(|(_, seen)| (seen.failures != 1, seen.asked));
-    // This spreads the requests over the minute.
+    // Limit the nodes of one round, to spread the requests over the minute.
     due.truncate(FEW.max(count / 3));
     due
 }

@@ -1,6 +1,7 @@
 //! Labels each node that has no role yet with the role that it was started with. A kubelet may not set that label itself.
 //!
-//! Only the machines of controllers get the control-plane role, because it attracts pods, and with them their Secrets.
+//! Only the machines of controllers get the control-plane role. Pods are scheduled by that role, and a node can read the Secrets
+//! of its pods.
 
 use std::collections::BTreeMap;
 

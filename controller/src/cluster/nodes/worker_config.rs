@@ -26,13 +26,13 @@ use crate::plan::CIPHER_SUITES;
 
 /// Name of the ConfigMap with the cluster's CAs, which nodes watch.
 pub const OF_NODES: &str = "k0s-certificates";
-/// Key in a worker profile that tells a worker that the controllers can run `k0s check` for the trial of its upgrade.
+/// Key in a worker profile. It tells a worker that the controllers can run `k0s check` to test the worker after its upgrade.
 pub const OFFERED: &str = "checksNodes";
 const COMPONENT: &str = "worker-config";
 const SUBJECT: &str = "worker configuration";
 
-/// Returns the minor releases whose workers this controller configures: the release that this k0s binary was built for, which
-/// workers with the same binary ask for, and the release of the running API server.
+/// Returns the minor releases whose workers this controller configures. One is the release that this k0s binary was built for,
+/// because workers with the same binary ask for it. The other is the release of the running API server.
 pub fn minors(running: Option<Kubernetes>) -> BTreeSet<u32> {
     [Kubernetes::default().minor, running.unwrap_or_default().minor].into()
 }
@@ -228,7 +228,7 @@ fn profiles(config: &K0sConfig, dns: Option<IpAddr>) -> BTreeMap<String, Profile
     let mut profiles =
         BTreeMap::from([("default".to_owned(), linux()), ("default-windows".to_owned(), windows)]);
     for profile in &config.spec.worker_profiles {
-        // A profile of the user changes the defaults, or the built-in profile of the same name.
+        // A profile that the user has defined overrides the defaults, or the built-in profile of the same name.
         let settings = profiles.entry(profile.name.clone()).or_insert_with(linux);
         if profile.values.is_object() {
             json_patch::merge(&mut settings.kubelet, &profile.values);
@@ -264,7 +264,7 @@ fn kubelet_configuration(config: &K0sConfig, dns: Option<IpAddr>) -> Value {
         kubelet["featureGates"] = json!(gates);
     }
     if config.is_hardened() {
-        // The CIS benchmark knows the other cipher suites only by their older names.
+        // Keep only the GCM cipher suites, because the CIS benchmark knows the other suites only by their older names.
         let ciphers: Vec<_> = CIPHER_SUITES.split(',').filter(|name| name.contains("GCM")).collect();
         json_patch::merge(
             &mut kubelet,
@@ -301,7 +301,8 @@ fn data(
         ("primaryAddressFamily", json!(spec.primary_address_family().as_str()).to_string()),
         ("serviceCIDRs", json!(service_cidrs).to_string()),
     ]);
-    // Nodes compare the pod ranges with their routes. With a custom provider, they cannot tell its routes from other routes.
+    // Nodes compare the pod ranges with their routes. With a custom network provider they cannot do that, because they cannot
+    // tell the provider's routes from other routes.
     if spec.network.provider != Provider::Custom {
         data.insert(
             "podCIDRs",

@@ -14,7 +14,7 @@ use crate::kubernetes::reconcile::{Describe, Failure};
 pub struct Own {
     pub files: Vec<File>,
     pub turned_off: BTreeSet<&'static str>,
-    /// False if the stacks with Calico's names are the user's.
+    /// False if the user has installed stacks of their own under the names of Calico's stacks.
     pub owns_calico: bool,
     pub runs_calico: bool,
     /// Reasons why a manifest stays as it was.
@@ -57,7 +57,8 @@ pub async fn wanted(cx: &Context) -> Result<Own, Failure> {
         addons.retain(|addon| ![addons::KUBE_ROUTER, addons::CALICO].contains(&addon.stack));
     }
     if chosen.nodes == 0 && !cx.backlog.applier.ledger().has(addons::METRICS_SERVER) {
-        // Kubernetes cannot delete any namespace while an aggregated API is down, and metrics-server needs a node to run on.
+        // Leave out metrics-server while it has no node to run on. Kubernetes cannot delete any namespace while an aggregated API
+        // is down.
         addons.retain(|addon| addon.stack != addons::METRICS_SERVER);
     }
     for mut addon in addons {
@@ -99,7 +100,7 @@ async fn other_provider(cx: &Context, provider: Provider) -> kube::Result<Option
         _ => return Ok(None),
     };
     if (installed, provider) == (Provider::Calico, Provider::Custom) {
-        // The installed Calico may be the user's own, which is no conflict. It is kept in either case.
+        // The installed Calico may be the user's own, which does not conflict with the provider `custom`. It is kept in either case.
         return pod_network::replaced_provider(&cx.client, provider.as_str()).await;
     }
     Ok((installed != provider).then_some(installed))

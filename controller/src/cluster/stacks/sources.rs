@@ -2,8 +2,8 @@
 //!
 //! Invariant: a stack is deleted only if this controller has seen its directory disappear, or if it is one of k0s's own stacks
 //! and was disabled. Another controller's manifests may be missing here, and their objects must survive a change of leader.
-//! One of k0s's own stacks is declared only once its files are up to date, because files from this controller's earlier time as
-//! leader may be older than the objects in the cluster.
+//! One of k0s's own stacks is declared only once its files are up to date. The files may remain from an earlier time when this
+//! controller was the leader, and may then be older than the objects in the cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -93,7 +93,8 @@ impl Sources {
     }
 }
 
-/// The status shows such a file. Other ignored files, such as a README, are only logged.
+/// Returns true for a file that is probably meant as a manifest. If it is ignored, the status shows it. Other ignored files,
+/// such as a README, are only logged.
 fn looks_like_manifest(path: &std::path::Path) -> bool {
     path.extension().is_some_and(|extension| extension == "yml")
 }

@@ -66,7 +66,7 @@ impl Etcd {
     }
 
     /// True if this section has only what `config create` writes, and settings that apply to every storage. The peer address is
-    /// ignored, because `config create` writes that of the host where it ran.
+    /// ignored, because `config create` writes the address of the host where it ran.
     pub(super) fn is_plain(&self) -> bool {
         let mut rest = Self { raw_args: flags::without(&self.raw_args, REQUEST_BYTES), ..self.clone() };
         rest.extra_args.remove(REQUEST_BYTES);
@@ -107,7 +107,7 @@ impl Kine {
     }
 }
 
-/// Warns about arguments of the process that upstream starts for the datastore.
+/// Warns about arguments that are meant for the etcd or kine process that upstream k0s would start.
 fn warn_of_arguments<'a>(
     without_effect: impl Iterator<Item = &'a String>,
     raw_args: &[String],

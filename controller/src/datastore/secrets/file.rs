@@ -54,7 +54,7 @@ impl KeyringStore {
         let noted =
             fs::read_to_string(self.paths.pki(REVISION_FILE)).ok().and_then(|text| text.parse::<i64>().ok());
         if revision == 0 || noted > Some(revision) {
-            // A new cluster takes no keys from the file, because it may have been given the `pki` of an old cluster.
+            // A new cluster takes no keys from the file, because the cluster may have been given the `pki` of an old cluster.
             return Ok(!self.is_new_cluster().await? && keyring.catch_up_with(&own));
         }
         // The keyring may have been set back and then changed again, so only the Secrets show whether a key is needed.

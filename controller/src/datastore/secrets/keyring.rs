@@ -52,8 +52,8 @@ impl Keyring {
         (self.writer, self.is_rewritten) = (self.wanted.clone(), false);
     }
 
-    /// Completes a rotation by dropping the old keys. The previous key is kept until the next rotation, because an API server may
-    /// still have had a write with that key in flight.
+    /// Completes a rotation by dropping the old keys. The previous key is kept until the next rotation, because a write with that
+    /// key may still be in flight in an API server.
     pub fn settle(&mut self) {
         let is_writer = |key: &Key| Some(&key.name) == self.writer.as_ref();
         let previous = self.keys.iter().rfind(|key| !is_writer(key)).map(|key| key.name.clone());
@@ -65,7 +65,7 @@ impl Keyring {
         self.keys.iter().any(|key| key.name == name)
     }
 
-    /// Takes over the keys and the writer of a later state of this keyring. Returns true if that changes anything.
+    /// Takes over the keys and the write key (`writer`) from a later state of this keyring. Returns true if that changes anything.
     pub fn catch_up_with(&mut self, later: &Keyring) -> bool {
         let mut missing: Vec<Key> = later.keys.iter().filter(|key| !self.has(&key.name)).cloned().collect();
         if missing.is_empty() && self.writer == later.writer {

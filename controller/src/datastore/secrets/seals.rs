@@ -33,7 +33,7 @@ impl Seals {
         Ok(Seals { derived, kept: read(SEAL_FILE), former: read(FORMER_FILE), pki_dir: pki_dir.to_owned() })
     }
 
-    /// Decrypts the keyring, and returns it with the seal that has opened it.
+    /// Decrypts the keyring, and returns it together with the seal that has decrypted it.
     pub fn open(&self, sealed: &[u8]) -> io::Result<(Keyring, &Seal)> {
         let opened = self
             .kept

@@ -17,7 +17,7 @@ pub const SYSTEM: &str = "/api/v1/namespaces/kube-system";
 pub const WEBHOOKS: &str = "repair the webhook's pods, or delete its configuration: see `k0s kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations`";
 /// Limit of concurrent requests. Further requests wait, and their time limit starts only when they are sent.
 const IN_FLIGHT_MAX: usize = 64;
-/// The page sizes of a whole list, and of a search that usually ends at the first objects.
+/// The page size for listing all objects, and the page size for a search, which usually ends at the first objects.
 const PAGE: usize = 200;
 const PAGE_OF_SEARCH: usize = 5;
 
@@ -85,7 +85,7 @@ impl Api {
         Ok(all)
     }
 
-    /// Returns the first object of the list that is wanted.
+    /// Returns the first object at `path` for which `is_wanted` returns true.
     pub async fn find(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<Option<Value>, Fault> {
         let mut next = Some(String::new());
         while let Some(token) = next {
@@ -157,7 +157,10 @@ fn fault(cause: String) -> Fault {
             "free space on the controllers' disks or in the datastore, then run `k0s etcd alarm disarm`",
         ),
         ("quota", "see `k0s kubectl -n kube-system describe resourcequota`"),
-        ("service account", "kube-controller-manager creates the service account: see `k0s logs kube-controller-manager`"),
+        (
+            "service account",
+            "kube-controller-manager creates the service account: see `k0s logs kube-controller-manager`",
+        ),
         ("denied", "exempt objects with the label k0s.k0sproject.io/check in kube-system from that policy"),
         ("PodSecurity", "the namespace kube-system needs the level privileged, as for kube-proxy"),
         ("certificate", "check the clocks, and see `k0s certificate list`"),

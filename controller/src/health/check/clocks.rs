@@ -1,4 +1,4 @@
-//! Compares another machine's clock with this one's.
+//! Compares another machine's clock with this machine's clock.
 
 use jiff::Timestamp;
 
@@ -9,7 +9,8 @@ use crate::operation::probe::Probe;
 const SKEW_NOTED_SECONDS: i64 = 5;
 const SKEW_MAX_SECONDS: i64 = 60;
 
-/// Judges the time `theirs`, which the machine read from its clock between `before` and now. All are seconds since the epoch.
+/// Reports the skew of `theirs`, a time that the other machine read from its clock between `before` and now.
+/// All times are seconds since the epoch.
 pub fn compare(machine: &str, theirs: Option<i64>, before: i64, found: &Outcomes) {
     let Some(theirs) = theirs else { return };
     let ahead = theirs - theirs.clamp(before, Timestamp::now().as_second().max(before));

@@ -25,7 +25,7 @@ use crate::machine::service;
 use crate::operation::probe::Probe;
 
 pub const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-/// A controller whose lease is older than this may have been replaced, so its failure is only a warning.
+/// A controller that has not renewed its lease for this long may have been replaced, so its failure is only a warning.
 const GONE_AFTER_SECONDS: i64 = 3600;
 
 /// A controller whose API server is ready.
@@ -43,7 +43,7 @@ pub fn own_name(status: &Result<Status, Fault>) -> String {
     given.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()).to_lowercase()
 }
 
-/// The controller or witness of a lease, unless it has stopped.
+/// Returns the controller or witness that a lease describes, unless that machine has stopped.
 pub fn listed(lease: &Value) -> Option<controller_list::Controller> {
     controller_list::Controller::of(&serde_json::from_value(lease.clone()).ok()?)
         .filter(|found| !found.has_stopped)
@@ -228,6 +228,9 @@ async fn execute(api: &Api, server: &Server) -> Result<(), Fault> {
         .await?;
     match status.status.as_deref() {
         Some("Success") => Ok(()),
-        _ => Err(Fault::new(status.message.unwrap_or("a command in the test pod printed nothing".to_owned()), "")),
+        _ => Err(Fault::new(
+            status.message.unwrap_or("a command in the test pod printed nothing".to_owned()),
+            "",
+        )),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the format of arguments and results never changes, because a controller and a node may run different releases. The
 //! client returns its results in its termination message, one line per target, so they arrive even if logs do not work.
-//! The line of `names` follows, if the controller has asked for it.
+//! A further line has the result of the module `names`, if the controller has asked for that DNS test.
 
 pub(super) mod names;
 
@@ -79,7 +79,7 @@ async fn attempt(target: &str, within: Duration) -> io::Result<()> {
     let mut stream = timeout(within, TcpStream::connect(place)).await.map_err(late(SILENT))??;
     if kind == "echo" {
         timeout(within, echo(&mut stream, 1)).await.map_err(late(SILENT))??;
-        // Exactly one segment: the kernel passes longer writes through virtual links in one piece, whatever their MTU.
+        // Send exactly one TCP segment: the kernel passes longer writes through virtual links in one piece, whatever their MTU.
         let full = SockRef::from(&stream).tcp_mss()? as usize;
         timeout(within, echo(&mut stream, full)).await.map_err(late(ONLY_SMALL))??;
     }

@@ -13,7 +13,7 @@ use super::{CLIENTS_BY, Check, Fault, REPEATED_FOR, in_pod, name};
 use crate::config::{Provider, join_host_port};
 use crate::operation::probe::Probe;
 
-/// Limit of the servers, and of the CoreDNS pods, that one client probes. The client's results must fit into 4 KiB.
+/// The most server pods, and the most CoreDNS pods, that one client probes. The client's results must fit into 4 KiB.
 const PEERS_MAX: usize = 10;
 const KUBE_PROXY: &str = "if pods reach each other, see this node's pod of kube-proxy: `k0s kubectl -n kube-system get pods -o wide`";
 const CORE_DNS: &str =
@@ -172,8 +172,8 @@ impl Check<'_> {
             .collect())
     }
 
-    /// Returns the DNS targets: the service, and also each CoreDNS pod, because an unreachable pod fails only some of the queries
-    /// to the service.
+    /// Returns the DNS targets: the DNS service, and also each CoreDNS pod. An unreachable pod fails only some of the queries to
+    /// the service, so a probe of the service alone could miss it.
     async fn name_servers(&self) -> Result<Vec<Target>, Fault> {
         let exists = async |path: &str| Ok::<_, Fault>(!self.api.get(path).await?.is_null());
         if !exists(&format!("{SYSTEM}/services/kube-dns")).await?
@@ -182,7 +182,7 @@ impl Check<'_> {
             self.outcomes.skip(Probe::Dns, "", "the cluster has no CoreDNS");
             return Ok(Vec::new());
         }
-        // Ask for the new service, because a CoreDNS that has lost its connection to the API still knows the old services.
+        // Query the name of the check's new service. A CoreDNS that has lost its connection to the API still knows older services.
         let question = format!(
             "{}.kube-system.svc.{}",
             self.objects.name, self.options.config.spec.network.cluster_domain

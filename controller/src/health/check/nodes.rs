@@ -15,7 +15,7 @@ pub const NODES: &str = "/api/v1/nodes";
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1/nodes";
 
 impl Check<'_> {
-    /// The covered nodes that exist.
+    /// Returns the nodes that the check covers. Names of nodes that do not exist are skipped.
     pub(super) async fn nodes(&self) -> Result<Vec<Value>, Fault> {
         let images = &self.options.config.spec.images;
         let configured = images.reference(&images.pause);
@@ -39,7 +39,7 @@ impl Check<'_> {
         try_join_all(self.asked().chain([""]).map(on_node)).await.map(drop)
     }
 
-    /// Returns the nodes that get a pod. If that is a single node, adds a second one as its peer for the network probes.
+    /// Returns the nodes that get a test pod. If there is only one such node, adds a second node as its peer for the network probes.
     pub(super) async fn choose(&self, mut nodes: Vec<Value>) -> Vec<Value> {
         for unknown in
             self.options.nodes.iter().filter(|asked| !nodes.iter().any(|node| name(node) == *asked))
@@ -73,7 +73,7 @@ impl Check<'_> {
         Ok(try_join_all(self.asked().map(get)).await?.into_iter().flatten().collect())
     }
 
-    /// The named nodes, each once.
+    /// The names of the nodes that the check was asked to cover, without duplicates.
     fn asked(&self) -> impl Iterator<Item = &str> {
         let names = self.options.nodes.iter().map(String::as_str).filter(|name| !name.is_empty());
         std::collections::BTreeSet::from_iter(names).into_iter()

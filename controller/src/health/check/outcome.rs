@@ -87,7 +87,7 @@ pub struct Summary {
     pub passed: bool,
     seconds: f64,
     probes: Vec<Outcome>,
-    /// The number of the newest release whose kinds of problems all machines have reported.
+    /// Every machine has reported at least the kinds of problems that the k0s release with this number can detect.
     #[serde(skip)]
     pub detects: Option<u32>,
 }
@@ -149,7 +149,7 @@ impl Outcomes {
         self.found.get().push(Outcome { part, ..Outcome::new(probe, subject, Verdict::Failed, fault) });
     }
 
-    /// Adds a failure that the check of an earlier release does not find, and that therefore never fails a trial.
+    /// Adds a failure that the check of an earlier release would not find. The failure therefore never fails the trial of an upgrade.
     pub fn fail_outside_trials(&self, probe: Probe, subject: &str, fault: Fault) {
         let outcome = Outcome::new(probe, subject, Verdict::Failed, fault);
         self.found.get().push(Outcome { detected_by: DetectedBy::Unknown, ..outcome });
@@ -168,13 +168,13 @@ impl Outcomes {
         });
     }
 
-    /// Records that a machine reports only the kinds of problems of this release.
+    /// Records that one of the machines reports only the kinds of problems that the k0s release with this number can detect.
     pub fn limit_detection(&self, release: Option<u32>) {
         let mut detects = self.detects.get();
         *detects = detects.iter().copied().chain(release).min();
     }
 
-    /// Lets `explain` rewrite the fault of each failed probe, which it gets with the probe's subject.
+    /// Lets `explain` rewrite the fault of each failed probe. `explain` gets the probe, its subject and its fault.
     pub fn explain(&self, explain: impl Fn(Probe, &str, &mut Fault)) {
         for outcome in self.found.get().iter_mut().filter(|outcome| outcome.result == Verdict::Failed) {
             explain(outcome.probe, &outcome.subject, &mut outcome.fault);

@@ -56,7 +56,8 @@ pub fn run_k0s(spec: &mut Value, program: Linking, arguments: Vec<String>) {
             "command": ([command(program), vec![in_pod::COMMAND]].concat()),
             "args": arguments,
             "volumeMounts": mounts,
-            // Other users may not be allowed to run the binary, and SELinux denies confined containers the host's files.
+            // Run as root, because other users may not be allowed to run the binary. Use `spc_t`, because SELinux does not let
+            // confined containers access the host's files.
             "securityContext": {"runAsUser": 0, "runAsNonRoot": null, "capabilities": {"add": ["DAC_OVERRIDE"]}, "seLinuxOptions": {"type": "spc_t"}},
         }),
     );
@@ -126,7 +127,8 @@ impl Check<'_> {
             for ((node, program), pod) in std::mem::take(&mut wanted).into_iter().zip(started) {
                 match pod {
                     Ok(pod) => servers.push(Server { node: node.clone(), pod, program }),
-                    // The node was rolled back to an earlier release, which leaves the annotation in place. Retry with `pause`.
+                    // The Node's annotation says that its k0s binary can run in a pod, but a rollback to an earlier release
+                    // leaves that annotation in place. Retry with `pause`.
                     Err(fault)
                         if program.is_some()
                             && [LINKS, in_pod::COMMAND].iter().any(|sign| fault.cause.contains(sign)) =>
@@ -136,7 +138,11 @@ impl Check<'_> {
                     Err(fault) if self.covers(name(node)) => {
                         self.outcomes.add(Probe::Pod, name(node), Err(fault))
                     }
-                    Err(_) => self.outcomes.skip(Probe::PodToPod, name(node), "no test pod has started on this node"),
+                    Err(_) => self.outcomes.skip(
+                        Probe::PodToPod,
+                        name(node),
+                        "no test pod has started on this node",
+                    ),
                 }
             }
         }
@@ -177,7 +183,7 @@ impl Check<'_> {
         self.api.create(&path, &pod).await
     }
 
-    /// Creates each node's pod, and waits until it has the phase, has failed, or the stage ends.
+    /// Creates each node's pod, and waits until the pod has reached `phase` or has failed, or until this stage of the check ends.
     pub(super) async fn run_pods(
         &self,
         pods: Vec<(&Value, Value)>,

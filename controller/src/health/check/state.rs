@@ -206,7 +206,7 @@ pub(super) fn of_own_machine(check: &Check<'_>, status: Result<Status, Fault>, f
     let machine = own_name(&status);
     match status {
         Ok(Status { version, mut problems, .. }) => {
-            // The command may be of a later release than the k0s that runs.
+            // This `k0s check` command may be of a later release than the running k0s.
             let is_current = Release::parse(&version) >= Some(Release::own());
             found.limit_detection(Some(if is_current { detection::NEWEST } else { detection::FIRST }));
             problems.retain(report::is_published);
@@ -214,7 +214,7 @@ pub(super) fn of_own_machine(check: &Check<'_>, status: Result<Status, Fault>, f
         }
         Err(fault) => found.add(Probe::Status, &machine, Err(fault)),
     }
-    // Other files may be left over from upstream's k0s.
+    // Check only these files, because the other certificates may be left over from upstream's k0s.
     let is_used = |file: &str| {
         ["ca.crt", "server.crt", "admin.crt", "front-proxy-ca.crt", "apiserver-kubelet-client.crt"]
             .contains(&file)

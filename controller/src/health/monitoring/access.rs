@@ -18,9 +18,9 @@ use tokio::time::{Instant, timeout};
 use tower::BoxError;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Groups that Kubernetes always allows, so that their certificates need no API server.
+/// Groups that Kubernetes always allows. A caller with a certificate for one of them is allowed without asking the API server.
 const ALLOWED_GROUPS: [&str; 2] = ["system:monitoring", "system:masters"];
-/// Time for which a permission is used without asking again.
+/// How long the API server's permission for a caller is reused without asking again.
 const FRESH_FOR: Duration = Duration::from_secs(60);
 /// Time for which a permission lasts while the API server does not answer.
 const WITHOUT_API_FOR: Duration = Duration::from_secs(3600);
@@ -39,12 +39,12 @@ pub enum Verdict {
     Forbidden,
     /// The caller is not a user of this cluster.
     Unknown,
-    /// The API server does not answer.
+    /// No decision is possible, because the API server does not answer.
     Undecided,
 }
 
 impl Caller {
-    /// The certificate must have been verified.
+    /// Returns the caller that a client certificate names. The certificate must already have been verified.
     pub fn of_certificate(der: &[u8]) -> Option<Caller> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let subject = certificate.subject();

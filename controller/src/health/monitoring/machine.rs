@@ -61,7 +61,7 @@ impl Machine {
         }
     }
 
-    /// `None` if there is no such path.
+    /// Returns the metrics at `path`, or `None` if the metrics port has no such path.
     pub async fn read(&self, path: &str) -> Option<Result<Bytes, BoxError>> {
         match self {
             Machine::Controller(sources, activity) => sources.read(path, activity).await,

@@ -16,7 +16,7 @@ use crate::config::release;
 use crate::kubernetes::reconcile::{Driver, Memory};
 use crate::virtual_address::Holders;
 
-/// The work that this process does in the background, as metrics and status see it. Clones share the state.
+/// The state of this process's background work, which the metrics and the status report. Clones share the state.
 #[derive(Clone, Default)]
 pub struct Activity {
     pub driver: Driver,
@@ -60,7 +60,8 @@ pub fn metrics(
         restarts.with_label_values(&[&component.name]).inc_by(component.restarts.into());
     }
 
-    let held = gauge("k0s_virtual_address_info", "The controller that holds a virtual IP.", &["address", "holder"])?;
+    let held =
+        gauge("k0s_virtual_address_info", "The controller that holds a virtual IP.", &["address", "holder"])?;
     for (address, holder) in activity.holders.current() {
         held.with_label_values(&[address, holder]).set(1.0);
     }
@@ -89,9 +90,13 @@ pub fn metrics(
             .with_label_values::<&str>(&[])
             .set(reach.is_some_and(|reach| reach.is_continuous).into());
         if let Some(seconds) = backup.lag_seconds {
-            gauge("k0s_backup_lag_seconds", "Age of the oldest change that is not yet in the backup target.", &[])?
-                .with_label_values::<&str>(&[])
-                .set(seconds as f64);
+            gauge(
+                "k0s_backup_lag_seconds",
+                "Age of the oldest change that is not yet in the backup target.",
+                &[],
+            )?
+            .with_label_values::<&str>(&[])
+            .set(seconds as f64);
         }
     }
 

@@ -23,7 +23,7 @@ pub const PATH: &str = "/metrics";
 const DATASTORE: &str = "/metrics/etcd";
 const API_SERVER: &str = "/metrics/kube-apiserver";
 const DATASTORE_BYTES_MAX: usize = 16 << 20;
-/// This is below the 10 s after which Prometheus gives up, so that Prometheus receives the reason for the failure.
+/// Time limit for reading one source. It is below Prometheus's timeout of 10 s, so that Prometheus receives the reason for a failure.
 const READ_WITHIN: Duration = Duration::from_secs(9);
 
 pub struct Sources {
@@ -55,7 +55,7 @@ impl Sources {
         })
     }
 
-    /// `None` if there is no such path.
+    /// Returns the metrics at `path`, or `None` if the metrics port has no such path.
     pub(super) async fn read(&self, path: &str, activity: &own::Activity) -> Option<Result<Bytes, BoxError>> {
         let url = self.others().find(|(other, _)| other == path).map(|(_, url)| url);
         let read = async {

@@ -10,9 +10,9 @@ use std::ops::Range;
 pub const BYTES_MIN: usize = 6;
 /// A longer value is kept in pieces of this length.
 const BYTES_MAX: usize = 4096;
-/// This many entries take 96 MB. A TLS Secret needs about 30.
+/// The most entries in the set, which then takes 96 MB. One TLS Secret needs about 30 entries.
 const ENTRIES_MAX: usize = 6_000_000;
-/// The size of the table that rules out most positions of a text at once.
+/// The size of a filter table. With it, the search can skip most positions of a text without looking at the entries.
 const FILTER_BITS: u32 = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,7 +68,7 @@ impl Known {
         if !self.has_overflowed {
             self.entries.sort_unstable();
             self.entries.dedup();
-            // Giving up a little early bounds the number of sorts.
+            // Count the set as full at 90 % of its capacity. That limits how often it is sorted.
             self.has_overflowed = self.entries.len() > self.entries.capacity() / 10 * 9;
         }
         self.entries.len() < self.entries.capacity()

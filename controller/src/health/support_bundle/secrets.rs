@@ -1,4 +1,4 @@
-//! Collects the secrets that this machine knows, so that they are also found where a log quotes one without its name.
+//! Collects the secret values that this machine knows. A value can then be hidden even where a log quotes it without a field name.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,13 +19,14 @@ use super::{FILE_BYTES_MAX, Options, containerd_files, entries, redact, tail, va
 use crate::config::{HIDDEN, K0sConfig, spellings};
 use crate::kubernetes::api_client;
 
-/// A Secret may have 1 MiB, so a page is small.
+/// The number of Secrets in one page of a list. It is small, because each Secret may hold 1 MiB.
 const PAGE: u32 = 40;
 const PAGE_WITHIN: Duration = Duration::from_secs(30);
 /// Keys of Secrets whose values are public.
 const PUBLIC: [&str; 7] =
     ["namespace", "ca.crt", "tls.crt", "token-id", "description", "expiration", "auth-extra-groups"];
-const ONLY_BY_FORM: &str = "some values of Secrets are redacted only where their format or name identifies them as secret";
+const ONLY_BY_FORM: &str =
+    "some values of Secrets are redacted only where their format or name identifies them as secret";
 
 /// Returns the known secrets. `pid` is the process id of the running k0s.
 pub async fn known(options: &Options, pid: Option<u64>) -> Known {
@@ -133,7 +134,7 @@ impl Known {
     fn add_secret(&mut self, secret: Secret) {
         for (_, value) in secret.data.into_iter().flatten().filter(|(key, _)| !PUBLIC.contains(&key.as_str()))
         {
-            // This is the spelling in the Secret itself.
+            // Also add the value in Base64, which is how the Secret object itself contains it.
             self.insert(STANDARD.encode(&value.0).as_bytes());
             self.add(str::from_utf8(&value.0).unwrap_or_default());
         }
@@ -152,8 +153,8 @@ impl Known {
         self.add_parts(secret);
     }
 
-    /// Adds the lines of PEM blocks only as they are, because `redact` finds a whole key by its form. Text between and after the
-    /// blocks is an ordinary secret.
+    /// Adds each line of a PEM block literally, without other encodings, because `redact` recognises a whole key by its format.
+    /// Text between and after the blocks is added as an ordinary secret.
     fn add_pem(&mut self, text: &str) {
         let mut is_in_block = false;
         for line in text.lines().map(str::trim) {
@@ -179,7 +180,7 @@ impl Known {
         }
     }
 
-    /// Adds a secret in all its spellings. For `USER:PASSWORD`, also adds the password alone.
+    /// Adds a secret in all the encodings in which it may appear. For `USER:PASSWORD`, also adds the password alone.
     fn add_spellings(&mut self, secret: &str) {
         let password = secret
             .split_once(':')

@@ -1,5 +1,5 @@
-//! Finds the secrets that this node's pods get as environment variables. Unlike the Secrets in volumes, they are in no file of
-//! the kubelet.
+//! Finds the secrets that this node's pods get as environment variables. The kubelet does not write these secrets to files, as it
+//! does for the Secrets in volumes.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -22,7 +22,8 @@ const READ_WITHIN: Duration = Duration::from_secs(60);
 /// The variables that the runtime sets in every container.
 const OF_RUNTIME: [&str; 4] = ["HOME", "HOSTNAME", "PATH", "TERM"];
 
-/// Reads the Secrets that the variables of this node's pods name. It uses the kubelet's certificate, which may read just those.
+/// Reads the Secrets that the environment variables of this node's pods refer to. It uses the kubelet's certificate, which may
+/// read only the Secrets of this node's pods.
 pub async fn secrets_of_pods(paths: &Paths, mut add: impl FnMut(Secret)) -> Result<(), BoxError> {
     let read = async {
         let client = api_client::of_file(&paths.kubelet_kubeconfig_in_use()).await?;
@@ -40,7 +41,7 @@ pub async fn secrets_of_pods(paths: &Paths, mut add: impl FnMut(Secret)) -> Resu
     timeout(READ_WITHIN, read).await?
 }
 
-/// The namespace and the name of each Secret.
+/// The namespace and the name of each Secret that the pod's environment variables refer to.
 fn named_secrets(pod: Pod) -> Vec<(String, String)> {
     let spec = json!(pod.spec);
     let containers =
@@ -52,8 +53,8 @@ fn named_secrets(pod: Pod) -> Vec<(String, String)> {
     references.filter_map(|secret| Some((pod.namespace()?, secret["name"].as_str()?.to_owned()))).collect()
 }
 
-/// The values of the variables of the users' running containers, for the case that the API cannot tell which of them are secret.
-/// The addresses of Services are left out.
+/// Returns the values of all environment variables of the users' running containers, except for the addresses of Services.
+/// This is the fallback if the API cannot tell which variables are secret.
 pub fn of_containers(paths: &Paths) -> Vec<String> {
     let mut values = Vec::new();
     for task in entries(&paths.run_dir.join("containerd/io.containerd.runtime.v2.task/k8s.io")) {

@@ -72,7 +72,7 @@ pub fn annotation<T: DeserializeOwned>(object: &ObjectMeta, name: &str) -> Optio
     serde_json::from_str(object.annotations.as_ref()?.get(name)?).ok()
 }
 
-/// Returns the server's message without the objects that it quotes, or else the causes of the error.
+/// Returns the API server's message without the objects that the message quotes. For other errors, returns their causes.
 pub fn reason(error: &kube::Error) -> String {
     with_causes(error)
 }

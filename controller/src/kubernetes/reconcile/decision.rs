@@ -50,8 +50,8 @@ impl<S> Decision<S> {
         self.add(subject, Work::Failed(failure));
     }
 
-    /// Records that the subject's step is not due now, and keeps showing its last failure with the same edition.
-    /// Without this call, a failure is cleared as soon as a decision no longer contains its step.
+    /// Records that the subject's step is not due now. The subject's last failure is still shown if it has the same edition (the
+    /// same input of the step). Without this call, a failure is cleared as soon as a decision no longer contains its step.
     pub fn postpone(&mut self, subject: Subject) -> &mut Task {
         self.add(subject, Work::Postponed)
     }
@@ -69,7 +69,7 @@ impl<S> Decision<S> {
         &mut self.tasks.last_mut().expect("it was just added").0
     }
 
-    /// `convert` gets each step with its own time limit.
+    /// Converts the steps. `convert` gets each step, and the step's own time limit if it has one.
     pub(super) fn map<T>(self, convert: impl Fn(S, Option<Duration>) -> T) -> Decision<T> {
         let converted = |(task, work): (Task, Work<S>)| {
             let work = match work {
@@ -88,8 +88,8 @@ impl<S> Decision<S> {
 }
 
 impl Task {
-    /// Identifies the step's input. A step of the same subject with a different input cancels this step, and does not wait for
-    /// the retry pause if this step has failed.
+    /// Identifies the step's input. If a later decision has a step with the same subject but a different input, that new step
+    /// cancels this step. If this step has failed, the new step does not wait for the retry pause.
     pub fn edition(&mut self, input: impl Hash) -> &mut Task {
         let mut hasher = DefaultHasher::new();
         input.hash(&mut hasher);
@@ -102,7 +102,7 @@ impl Task {
         self
     }
 
-    /// Replaces [`Part::WITHIN`].
+    /// Sets a time limit for this step, which is used instead of [`Part::WITHIN`].
     pub fn within(&mut self, limit: Duration) -> &mut Task {
         self.within = Some(limit);
         self

@@ -10,7 +10,7 @@ use super::api;
 
 const QUIET_FOR: Duration = Duration::from_secs(10);
 pub const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
-/// Limit of the problems, and of the failures, that one part shows. Failed steps beyond the limit are still retried.
+/// One part shows at most this many problems, and at most this many failures. Failed steps beyond the limit are still retried.
 pub const SHOWN_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

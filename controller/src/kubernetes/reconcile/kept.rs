@@ -1,7 +1,8 @@
 //! Keeps the result of a request until a watch shows that it may have changed.
 //!
-//! A cache can lag behind a part's own writes. A part that must not decide on such facts reads the object from the API instead.
-//! It puts the cached version and the number of its own ended steps into the key, and so makes no request while it only waits.
+//! A cache can lag behind a part's own writes. A part that must not decide on outdated facts reads the object from the API instead.
+//! As the key of the result, the part uses the object's version in the cache and the number of steps that the part has ended.
+//! So the part repeats the request only after a change or a step, and not while it merely waits.
 
 use super::Memory;
 

@@ -28,7 +28,8 @@ pub const RENEW_EVERY: Duration = Duration::from_secs(15);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(40);
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
-/// A running holder renews its lease within this time. A controller watches a lease this long before it trusts its timestamps.
+/// A running holder renews its lease within this time. Another controller watches a lease for this long before it trusts the
+/// lease's timestamps.
 pub const WATCH_FOR: Duration = Duration::from_secs(20);
 
 /// A lease as this controller has seen it.
@@ -125,8 +126,8 @@ impl Leadership {
     async fn keep(&self, mut renewed: Instant, seen: &mut Option<Sighting>) {
         let mut pause = RENEW_EVERY;
         if self.elections.are_spared() {
-            // The lease needs no renewal while this is the only controller. A controller that joins does not take it for
-            // `WATCH_FOR`, however old the last renewal is.
+            // The lease needs no renewal while this is the only controller. A controller that joins waits for `WATCH_FOR` before
+            // it takes the lease, however old the last renewal is.
             self.elections.resumed().await;
             (renewed, pause) = (Instant::now(), Duration::ZERO);
         }

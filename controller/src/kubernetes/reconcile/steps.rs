@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::decision::{Task, Work};
 use super::failure::{Failure, SHOWN_MAX, Streak, Subject};
 
-/// Runs a step. The argument is the start of the subject's current series of failures, or else the start of this attempt.
+/// Runs a step. The argument is the time since which the subject's steps have been failing, or else the start of this attempt.
 pub type Job<'a> = Box<dyn FnOnce(Instant) -> BoxFuture<'a, Result<(), Failure>> + Send + 'a>;
 
 pub struct Steps<'a> {

@@ -8,7 +8,7 @@ use worker::status::problems;
 
 use super::*;
 
-/// A subject, and how its step ends.
+/// The name of a subject, and the result that its step should have.
 type Wish = (&'static str, &'static str);
 
 #[derive(Default)]

@@ -45,7 +45,8 @@ pub struct Watches {
 /// The watched objects of one namespace, or cluster-scoped objects, by name. It may not yet reflect a very recent write.
 pub struct Cache<T>(Arc<Memory<Result<BTreeMap<String, T>, Failure>>>);
 
-/// A cache of many objects that a part needs only at times. It lists and watches them from the first read until [`OnDemand::stop`].
+/// A cache of many objects that a part needs only at times. The watch starts at the first read of the cache, and runs until
+/// [`OnDemand::stop`] is called.
 pub struct OnDemand<T> {
     cache: Cache<T>,
     is_wanted: watch::Sender<bool>,
@@ -162,7 +163,7 @@ impl Watches {
                 Ok(Event::Apply(object)) => own.set(object.name_any(), extract(object)),
                 Ok(Event::Delete(object)) => own.set(object.name_any(), None),
                 Err(watcher::Error::InitialListFailed(error)) => own.replace(Err(error.into())),
-                // The watcher resumes where it was, or lists again.
+                // Ignore other errors. The watcher then resumes where it was, or lists again.
                 Err(_) => false,
             };
             ready(has_changed.then_some(()))
@@ -198,7 +199,7 @@ fn paced<K: Object>(api: Api<K>, selection: Config) -> BoxStream<'static, watche
     let mut retry = RETRY;
     let paced = watcher(api, selection).then(move |event| {
         let pause = event.is_err().then(|| retry.next_pause());
-        // Each attempt to list begins with `Init`.
+        // `Init` does not count as a success, because each attempt to list begins with it, even an attempt that fails.
         if !matches!(event, Err(_) | Ok(Event::Init)) {
             retry.reset();
         }

@@ -30,7 +30,7 @@ pub struct Spec {
     pub values: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub values_from: Vec<ValuesFrom>,
-    /// Of the values in these Secrets, once they were read.
+    /// The digest of the values in the Secrets of `values_from`. It is set once those Secrets have been read.
     #[serde(skip)]
     pub secrets_digest: String,
     pub timeout: String,
@@ -80,7 +80,7 @@ pub struct Status {
     pub revision: i64,
     pub updated: String,
     pub values_hash: String,
-    /// In a patch, `None` removes it.
+    /// In a patch, `None` removes this field.
     pub error: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,

@@ -1,4 +1,4 @@
-//! ControlNode: the object by which Plans and Cluster API know a controller.
+//! ControlNode: the object that represents a controller for Plans and for Cluster API.
 
 use std::net::IpAddr;
 

@@ -33,7 +33,7 @@ pub struct Spec {
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
     pub peer_address: String,
-    /// Hexadecimal.
+    /// The member's id in hexadecimal.
     #[serde(rename = "memberID")]
     pub member_id: String,
     pub reconcile_status: Option<String>,

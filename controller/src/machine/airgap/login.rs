@@ -21,7 +21,7 @@ use worker::role::images::reference::DEFAULT_REGISTRY;
 use crate::config::Secret;
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
-/// A helper may ask the user for a passphrase.
+/// Time limit for a credential helper. It is long, because the helper may ask the user for a passphrase.
 const HELPER_WITHIN: Duration = Duration::from_secs(120);
 /// The user name that tells a registry that the password is an identity token.
 const TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
@@ -109,18 +109,21 @@ fn of_helper(config: &Value, registry: &str) -> Option<String> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let reply = runtime.and_then(|runtime| runtime.block_on(ask(&program, &server)));
-    let reply =
-        reply.inspect_err(|error| tracing::warn!("the credential helper {program} returned no login for {registry}: {error}")).ok()?;
+    let reply = reply
+        .inspect_err(|error| {
+            tracing::warn!("the credential helper {program} returned no login for {registry}: {error}")
+        })
+        .ok()?;
     let user = reply["Username"].as_str().map(|user| if user == "<token>" { TOKEN_USER } else { user })?;
     Some(basic(user, reply["Secret"].as_str().filter(|secret| !secret.is_empty())?))
 }
 
-/// A helper's reply, or null if it has no login to the server.
+/// Runs a credential helper. Returns its reply, or JSON null if it has no login for the server.
 async fn ask(program: &str, server: &str) -> io::Result<Value> {
     let mut command = tokio::process::Command::new(program);
     let mut child =
         command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-    // A helper need not read its input.
+    // Ignore a write error, because a credential helper may exit without reading its input.
     child.stdin.take().expect("stdin is a pipe").write_all(server.as_bytes()).await.ok();
     let output = tokio::time::timeout(HELPER_WITHIN, child.wait_with_output()).await??;
     if output.status.success() {

@@ -1,4 +1,4 @@
-//! Removes the control groups of pods, and those that were left when pods outlived k0s.
+//! Removes the cgroups of pods, and the cgroups of k0s that remained because pods kept running after k0s had stopped.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -12,8 +12,8 @@ use worker::supervise::cgroup_prefix;
 /// The cgroups that the kubelet creates for pods, one name for each cgroup driver. They are removed with everything below them.
 const OF_PODS: [&str; 2] = ["kubepods", SLICE];
 const SLICE: &str = "kubepods.slice";
-/// The cgroup that the kubelet moves containerd to, and its parent. With systemd it may belong to another containerd, and is then
-/// kept.
+/// The cgroup that the kubelet moves containerd to, and its parent. With systemd, these cgroups may belong to another containerd,
+/// so they are kept if they are in use.
 const OF_CONTAINERD: [&str; 2] = ["system.slice/containerd.service", "system.slice"];
 
 /// Removes the components' cgroups, which remain if k0s is killed. Their names are derived from the state directory
@@ -48,13 +48,13 @@ fn stop_slice() -> io::Result<()> {
         .ok_or_else(|| io::Error::other(format!("`systemctl stop {SLICE}` has failed")))
 }
 
-/// Removes the group that OpenRC has made for a service. OpenRC leaves it if pods outlive the service's stop.
+/// Removes the cgroup that OpenRC has made for a service. OpenRC leaves it behind if pods still run when the service stops.
 pub fn remove_service(name: &str) -> io::Result<()> {
     hierarchies()?.iter().try_for_each(|hierarchy| remove_service_in(hierarchy, name))
 }
 
 fn remove_service_in(hierarchy: &Path, name: &str) -> io::Result<()> {
-    // The name depends on the release of OpenRC.
+    // Try both names of the cgroup, because they differ between releases of OpenRC.
     [name, &format!("openrc.{name}")].iter().try_for_each(|name| remove_if_unused(&hierarchy.join(name)))
 }
 
@@ -66,7 +66,8 @@ fn remove_if_unused(group: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes all cgroups below `group` whose name begins with `prefix`. Their parent depends on where k0s was started.
+/// Removes all cgroups below `group` whose name begins with `prefix`. It searches at every depth, because the parent of these
+/// cgroups depends on where k0s was started.
 fn remove_named(group: &Path, prefix: &str) -> io::Result<()> {
     for entry in fs::read_dir(group)? {
         let entry = entry?;

@@ -31,7 +31,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Like [`remove`] for a directory, but keeps the file `last` unless everything else could be removed.
+/// Like [`remove`] for a directory, but removes the file `last` only after everything else has been removed.
 pub fn remove_with_last(path: &Path, last: &Path) -> io::Result<()> {
     let directory = open(CWD, path, OFlags::empty()).map_err(|errno| failed(errno, path))?;
     empty(directory, path, last.file_name())?;
@@ -44,7 +44,7 @@ pub(super) fn is_mount_point(path: &Path) -> bool {
     matches!((mount(path), mount(atomic_file::directory_of(path))), (Ok(own), Ok(parent)) if own != parent)
 }
 
-/// Removes everything in a directory but `kept`.
+/// Removes everything in a directory except for the entry `kept`.
 fn empty(directory: OwnedFd, path: &Path, kept: Option<&OsStr>) -> io::Result<()> {
     let names = names(&directory).map_err(|errno| failed(errno, path))?;
     let mut result = Ok(());

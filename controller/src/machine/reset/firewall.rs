@@ -30,7 +30,7 @@ pub enum FirewallError {
     Failed { program: String, reason: String },
 }
 
-/// iptables in one of its forms.
+/// One of the two ways in which iptables can be run.
 enum Iptables {
     /// A multi-call binary, whose first argument is the command.
     Multi(PathBuf),
@@ -38,8 +38,8 @@ enum Iptables {
     Host,
 }
 
-/// Removes the rules. `bin_dir` contains the node's symlinks to its iptables binary, which may be in a directory that was named
-/// only by `--bin-dir`.
+/// Removes the rules. `bin_dir` contains the node's symlinks to its iptables binary. They are needed because the binary may be in
+/// a directory that only `--bin-dir` has named.
 pub fn clean(search: &SearchPath, bin_dir: &Path) -> Result<(), FirewallError> {
     let used = fs::read_link(bin_dir.join("iptables")).unwrap_or_default();
     let beside_used = |name| Some(used.parent()?.join(name)).filter(|program| program.exists());

@@ -45,9 +45,9 @@ const PLUGINS: [&str; 18] = [
     "vlan",
     "vrf",
 ];
-/// In our own build of that image, every plugin is a script that runs this single binary.
+/// In our own build of the image `cni-node`, every plugin is a script that runs this single binary.
 const ALL_PLUGINS: &str = "all-plugins";
-/// State directories of the CNI plugins. Other programs also keep the addresses of their containers there.
+/// State directories of the CNI plugins. Other programs also keep the IP addresses of their containers there.
 const ADDRESSES: &str = "/var/lib/cni/networks";
 const INTERFACES: &str = "/var/lib/cni/results";
 /// containerd's own network, which has the loopback interfaces of pods.
@@ -131,7 +131,8 @@ pub fn clean(containerd_run_dir: &Path, problems: &mut Problems) {
 }
 
 /// Returns the plugins' paths if kube-router's pod has installed them. With another network provider, files with these names
-/// belong to the user. The files that distinguish the two cases are removed last, so that an interrupted reset can be repeated.
+/// belong to the user. `all-plugins` and kube-router's configuration show that kube-router has installed the plugins. Those two
+/// files are removed last, so that an interrupted reset can be repeated.
 fn installed_plugins(dir: &Path, kube_router_config: &Path) -> Vec<PathBuf> {
     if !dir.join(ALL_PLUGINS).exists() && !kube_router_config.exists() {
         return Vec::new();

@@ -1,6 +1,6 @@
-//! Removes what network plugins have left: network namespaces of pods, interfaces, routes, routing rules and sets of addresses.
+//! Removes what network plugins have left: network namespaces of pods, interfaces, routes, routing rules and ipsets.
 //!
-//! The names and numbers are those of kube-router, k0s' default network provider, of Calico, of kube-proxy, and of containerd.
+//! The names and numbers in this file are used by kube-router (k0s' default network provider), Calico, kube-proxy and containerd.
 
 use std::fs;
 use std::io;

@@ -14,8 +14,8 @@ use worker::host::paths::{self, DEFAULT_DATA_DIR, Paths, ROOT_RUN_DIR};
 
 use super::directories;
 
-/// Files that suggest a data directory. Other programs also use these names, so they count only if the directory has no names
-/// that are foreign to k0s.
+/// Files that suggest that a directory is a k0s data directory. Other programs also use these names, so the files count only if
+/// every entry of the directory has a name that k0s uses.
 const HINTS: [&str; 8] = [
     "bin/kube-apiserver",
     "bin/kubelet",
@@ -28,7 +28,7 @@ const HINTS: [&str; 8] = [
 ];
 /// State directory of every containerd that has the default settings, such as Docker's.
 const COMMON_CONTAINERD_STATE: &str = "/run/containerd";
-/// The parts of that directory with the containers of Kubernetes.
+/// The subdirectories of `/run/containerd` that hold the containers of Kubernetes.
 const OF_KUBERNETES: [&str; 2] = ["io.containerd.runtime.v2.task/k8s.io", "io.containerd.grpc.v1.cri"];
 
 /// A directory, and the part of it that belongs to k0s.
@@ -65,8 +65,8 @@ impl<'a> Owned<'a> {
         Some(owned)
     }
 
-    /// All kubelets create the same files, so an unmarked directory counts as ours only if it holds the certificate that the
-    /// node's kubeconfig names.
+    /// Returns `None` if `path` is not this node's kubelet directory. All kubelets create the same files, so a directory without
+    /// k0s's marker file counts only if it holds the certificate that the node's kubeconfig names.
     pub fn kubelet_dir(path: &'a Path, paths: &Paths, data: Option<&Owned>) -> Option<Owned<'a>> {
         let directory = Purpose::Kubelet.of(path);
         let is_in_data = data.is_some_and(|data| data.contains(path)) && !path.is_symlink();
@@ -130,7 +130,8 @@ impl<'a> Owned<'a> {
     }
 }
 
-/// Removes one entry of a shared directory. A symlink is not followed. A device is kept, because k0s creates no devices.
+/// Removes one entry of a directory that k0s shares with other programs. A symlink is not followed. A device is kept, because
+/// k0s creates no devices.
 fn remove_part(part: &Path) -> io::Result<()> {
     match part.symlink_metadata().map(|found| found.file_type()) {
         Ok(kind) if kind.is_block_device() || kind.is_char_device() => Ok(()),

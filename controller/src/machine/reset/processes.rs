@@ -18,7 +18,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use worker::host::paths::{self, Paths};
 use worker::supervise::MANAGED;
 
-/// Time for the kernel to end killed processes.
+/// Time that the kernel is given to end killed processes.
 const GONE_WITHIN: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(50);
 
@@ -110,8 +110,8 @@ fn is_of_node(pid: i32, paths: &Paths, containers: &BTreeSet<u64>) -> bool {
         || root.is_ok_and(|root| containers.contains(&root))
 }
 
-/// Returns true for the environment of a component or its descendants, which have `<data>/bin` in PATH. It need not be the first
-/// entry, because containerd prepends a directory of its own.
+/// Returns true if the environment is that of a component or of one of its descendants. They all have `<data>/bin` in PATH.
+/// That directory need not be the first entry, because containerd prepends a directory of its own.
 fn has_environment(environment: &[u8], bin_dir: &Path) -> bool {
     let managed = format!("{}={}", MANAGED.0, MANAGED.1);
     let variables = || environment.split(|byte| *byte == 0);

@@ -89,7 +89,8 @@ fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Quotes a word for a variable that is split at blanks and then evaluated. Empty quotes keep adjacent blanks from collapsing.
+/// Quotes a word for a shell variable that is split at spaces and then evaluated. Empty quotes are put between adjacent spaces, so
+/// that the splitting does not merge them.
 fn evaluated(word: &str) -> String {
     quoted(word).replace("  ", " '' ").replace("  ", " '' ")
 }

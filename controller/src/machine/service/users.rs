@@ -1,7 +1,7 @@
 //! The system users that a controller's components run as: made by `k0s install controller`, removed by `k0s reset`.
 //!
-//! Invariant: each user has its own group and no login shell, and its home is the data directory. `remove` recognises the users
-//! that were created here by that home, and leaves other users alone.
+//! Invariant: each user has its own group and no login shell, and its home is the data directory. `remove` uses that home
+//! directory to recognise the users that k0s has created, and leaves other users alone.
 
 use std::fs;
 use std::io;

@@ -1,7 +1,9 @@
-//! Stops this controller if another controller has rolled the cluster back from the store that this one uses.
+//! Stops this controller if another controller has rolled the cluster back from the store that this controller uses.
 //!
-//! A rollback cannot fence a raft group or an unreachable database, and both can serve again later. So each controller asks the
-//! controllers that could have rolled back: the others of its last move (until the prune), and silent members of its raft group.
+//! A rollback cannot block the writes to a raft group or to an unreachable database, and both can serve again later. So each
+//! controller asks the controllers that could have rolled back. These are the other controllers of its last move (until the old
+//! data is pruned), and the inactive members of its raft group.
+//!
 //! Invariant: once a controller has learned of a rollback, it refuses every start until it has joined again.
 
 use std::collections::BTreeSet;
@@ -71,7 +73,9 @@ impl Lookout {
                 Ok(Err(error)) => {
                     tracing::debug!(%address, "cannot ask whether that controller has rolled back: {error:#}")
                 }
-                Err(_) => tracing::debug!(%address, "cannot ask whether that controller has rolled back: no answer"),
+                Err(_) => {
+                    tracing::debug!(%address, "cannot ask whether that controller has rolled back: no answer")
+                }
             }
             None
         });

@@ -20,10 +20,11 @@ use crate::join::api::is_listening;
 use crate::moving::{Site, leftover};
 use crate::operation::move_record::{Board, MoveRecord, MoveState, database};
 
-/// Longer than the ten seconds between two reports of a process to its database.
+/// How long to wait for a process to report to its database again. It is longer than the ten seconds between two reports.
 const REPORT_WITHIN: Duration = Duration::from_secs(12);
 
-/// Fails while another controller runs. `others` took part in the move, and the new store lists those that have joined since.
+/// Fails while another controller runs. It checks `others`, which took part in the move, and the controllers that the new store
+/// lists because they have joined since.
 pub async fn check_unused(others: &[String], new_database: Option<&Target>, paths: &Paths) -> Result<()> {
     let api = |name: &String| Some((name.clone(), format!("https://{}", Site::api_address_in(name)?)));
     let mut listeners = Vec::from_iter(others.iter().filter_map(api));
@@ -40,7 +41,9 @@ pub async fn check_unused(others: &[String], new_database: Option<&Target>, path
             Ok(has_user) => {
                 running = has_user.then(|| format!("a machine that uses the {}", database.address))
             }
-            Err(error) => tracing::warn!("cannot find out whether a controller still uses the new store: {error:#}"),
+            Err(error) => {
+                tracing::warn!("cannot find out whether a controller still uses the new store: {error:#}")
+            }
         }
     }
     ensure!(

@@ -1,7 +1,7 @@
 //! Finds the data that the last move has left, and reads it as a snapshot.
 //!
 //! Invariant: the notes in `datastore.moves` only say where to look. Data is accepted only if its record of that move has reached
-//! the mark, because the data then has every write that a client saw before the switch.
+//! the mark (`MoveState::Marked`), because the data then has every write that a client saw before the switch.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -73,13 +73,13 @@ impl OldData {
 }
 
 impl Location {
-    /// Lists the places without opening any. If a note ties a server to the move, only that server is returned. Files may be
-    /// left from earlier moves, so there can be several.
+    /// Lists the places that may have the old data, without opening any. If `datastore.moves` names a server for this move, only
+    /// that server is returned. Otherwise there can be several places, because files may be left from earlier moves.
     pub fn candidates(moves: &Moves, paths: &Paths) -> Result<Vec<Location>> {
         let Some(id) = moves.last else { return Ok(Vec::new()) };
         let completed = moves.completed.as_ref().filter(|switch| switch.id == id);
         let source = completed.and_then(|switch| switch.source.clone());
-        // The notes of `+k0s.101` name only an old database.
+        // `+k0s.101` notes the old store in `datastore.moves` only if that store is a database.
         if let Some(source) = source.or(moves.unused.get(&id).cloned().map(Source::Own)) {
             let storage = source.applied_to(&Storage::default());
             let datastore = storage.datastore(&paths.data_dir)?;
@@ -110,7 +110,7 @@ impl Location {
             answer(store.own().expect("it is ours").0.read(Freshness::Linearizable)).await??;
             copy::save(store.channel(), &directory, drop).await
         };
-        // A real etcd has no API to raise its revision, so the data of an etcd continues in raft.
+        // A real etcd has no API to raise its revision, so a cluster that came from an etcd continues on raft after the rollback.
         let mut storage = Target::of(StorageType::Raft, None);
         let mut trailer = TrailerPolicy::Required;
         let snapshot = match self {

@@ -55,7 +55,7 @@ impl RotationStore {
         self.record()?.replace(version, record, others).await
     }
 
-    /// Applies `change` to the stored record, unless its rotation or its stage differs from that of `seen`.
+    /// Applies `change` to the stored record, unless that record has another rotation or another stage than `seen`.
     pub async fn update(
         &self,
         seen: &RotationRecord,

@@ -18,8 +18,8 @@ pub fn client(further: Vec<CertificateDer<'static>>, connect_within: Duration) -
     reqwest::Client::builder().tls_backend_preconfigured(tls).connect_timeout(connect_within)
 }
 
-/// A verifier that also accepts a server whose own certificate is among the trusted ones. `openssl req -x509` marks such a
-/// certificate as a CA, and rustls by itself rejects a CA as a server certificate.
+/// A verifier that also accepts a server whose own certificate is in the list of trusted certificates. This is needed because
+/// `openssl req -x509` marks a self-signed certificate as a CA, and rustls by itself rejects a CA as a server certificate.
 #[derive(Debug)]
 struct Trusted {
     certificates: Vec<CertificateDer<'static>>,

@@ -1,4 +1,4 @@
-//! An HTTP server on loopback for tests, whose replies may be wrong or cut short.
+//! An HTTP server on loopback for tests. Its replies can be deliberately wrong or cut short.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};

@@ -40,7 +40,7 @@ pub struct Facts {
 #[derive(Debug)]
 pub enum Step {
     Save(RotationRecord, Version),
-    /// Saves a record that has entered its next phase.
+    /// Saves a rotation record that has entered its next phase.
     Enter(RotationRecord, Version),
     Publish(BTreeMap<&'static str, String>),
     Delete(String),
@@ -48,7 +48,7 @@ pub enum Step {
 
 pub fn step(facts: &Facts) -> Option<Step> {
     let mut record = facts.record.clone();
-    // If the clock was ahead, every new pod would count as older than the keys.
+    // If the clock was ahead, `issued_at` is in the future, and every new pod would count as older than the keys.
     record.issued_at = record.issued_at.min(facts.now);
     if record.phase == Phase::Done {
         return between_rotations(record, facts);
@@ -95,7 +95,8 @@ fn between_rotations(mut record: RotationRecord, facts: &Facts) -> Option<Step> 
     if *published != facts.cas && !covers(published, &facts.cas) {
         record.has_outdated_pods = true;
         record.issued_at = 0;
-        // The record is saved first, because the change cannot be seen once it is published.
+        // Save the record before publishing the new CA. The change is detected by comparing with the published CA, so it cannot be
+        // detected afterwards.
         return save(record, String::new(), facts).or_else(|| publish(facts, None));
     }
     let publishing = publish(facts, None);
@@ -117,13 +118,13 @@ fn between_rotations(mut record: RotationRecord, facts: &Facts) -> Option<Step> 
     Some(Step::Enter(record, facts.version))
 }
 
-/// `None` if the record is unchanged.
+/// Returns a step that saves the record with this `activity`, or `None` if the record is unchanged.
 fn save(mut record: RotationRecord, activity: String, facts: &Facts) -> Option<Step> {
     record.activity = activity;
     (record != facts.record).then_some(Step::Save(record, facts.version))
 }
 
-/// Notes the pod in the record, and then deletes it.
+/// Notes the pod in the record, and then deletes the pod.
 fn replace(Replaced { name, workload, .. }: Replaced, record: RotationRecord, facts: &Facts) -> Option<Step> {
     let exists = facts.workloads[&workload].iter().any(|pod| pod.name == name);
     save(record, format!("replacing the system pod {name}"), facts).or(exists.then_some(Step::Delete(name)))
@@ -159,7 +160,8 @@ fn controller_in_turn(record: &mut RotationRecord, running: &[String], now: i64)
     Some(record.controller.clone()?.0)
 }
 
-/// Chooses the system pod to replace. The next pod waits for the replacement to be ready, unless the old pod was not ready.
+/// Chooses the system pod to replace. The next pod is chosen only when the previous pod's replacement is ready, unless the
+/// previous pod was not ready either.
 fn pod_in_turn(record: &mut RotationRecord, facts: &Facts) -> Option<Replaced> {
     let is_alive = |node: &String| facts.nodes.get(node).is_some_and(|node| node.is_alive);
     let is_in_flight = |old: &Replaced| {

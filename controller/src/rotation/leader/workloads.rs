@@ -39,7 +39,7 @@ pub type Workloads = BTreeMap<String, Vec<Pod>>;
 
 pub struct Watched {
     nodes: OnDemand<Node>,
-    /// The stack of each DaemonSet, and of each Deployment.
+    /// The stack (directory of manifests) that each DaemonSet belongs to, and the same for each Deployment.
     stacks: [OnDemand<String>; 2],
     /// Each system pod, with the name of its workload.
     pods: OnDemand<(String, Pod)>,

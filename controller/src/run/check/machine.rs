@@ -30,7 +30,7 @@ use crate::run::ControllerOptions;
 
 /// Time for a running datastore to list its members.
 const MEMBERS_WITHIN: Duration = Duration::from_secs(5);
-/// Name prefixes of the processes that belong to the old k0s. They stop with it, so their ports are no conflict.
+/// Name prefixes of the processes that belong to the old, running k0s. They stop with that k0s, so their ports are no conflict.
 const OF_K0S: [&str; 5] = ["k0s", "kube-", "konnectivity", "etcd", "kine"];
 
 /// Runs all checks except for the pre-flight checks. `token` is the join token that the start will have.
@@ -55,8 +55,8 @@ pub fn worker(paths: &Paths, token: Option<&TokenSource>) -> Vec<String> {
     problems
 }
 
-/// The reason why a service may be unable to find or run its programs. This is only a doubt, because the user may still install
-/// the programs or fix the directories' permissions before the service starts.
+/// Returns a reason why the service may be unable to find or run its programs. This is only a warning, because the user may still
+/// install the programs or fix the directories' permissions before the service starts.
 pub fn doubts(paths: &Paths, is_controller: bool) -> Option<String> {
     let name = if is_controller { plan::KUBE_APISERVER } else { "kubelet" };
     if paths.bin_dir.is_none() && executables::has_programs_inside() {

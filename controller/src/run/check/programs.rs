@@ -45,7 +45,8 @@ pub(crate) async fn of_controller(options: &ControllerOptions) -> Vec<String> {
     problems
 }
 
-/// `None` if the start would not emulate the previous minor release, or if the components accept their arguments in that mode.
+/// Returns the components' complaints about their arguments while they emulate the previous minor release. Returns `None` if they
+/// accept the arguments in that mode, or if the start would not use that mode.
 async fn objections_to_emulation(
     options: &ControllerOptions,
     config: &K0sConfig,
@@ -94,7 +95,7 @@ async fn release_of_data(options: &ControllerOptions) -> Option<Evidence> {
 
 fn running(options: &ControllerOptions) -> Option<Box<RuntimeConfigSpec>> {
     match instance::of_running_instance(&options.paths) {
-        // The run directory may be that of a cluster with another data directory.
+        // The run directory may belong to a k0s with another data directory, so compare the data directories.
         Ok(Instance::Running(running)) if running.k0s_vars.paths().data_dir == options.paths.data_dir => {
             Some(running)
         }
@@ -102,7 +103,7 @@ fn running(options: &ControllerOptions) -> Option<Box<RuntimeConfigSpec>> {
     }
 }
 
-/// `config` is the user's configuration with the additions of k0s.
+/// Returns the components' complaints about their arguments. `config` is the user's configuration with the additions of k0s.
 async fn objections(options: &ControllerOptions, config: &K0sConfig) -> Vec<String> {
     let spec = &options.config.spec;
     let mut problems = Vec::new();
@@ -132,13 +133,14 @@ async fn objections(options: &ControllerOptions, config: &K0sConfig) -> Vec<Stri
     problems
 }
 
-/// Compares kube-apiserver with the data of the k0s that runs here, or that has run here.
+/// Compares kube-apiserver's release with the Kubernetes release of this machine's data, whether k0s is running or stopped.
 async fn skew(options: &ControllerOptions, server: &Program) -> Option<String> {
     let mut evidence = Evidence::before_start(&options.datastore, &options.paths).ok()?;
     if let Some(running) = running(options)
         && let Ok(live) = Evidence::in_datastore(&options.paths).await
     {
-        // Without a service, `config validate` does not know the `--bin-dir` of the next start.
+        // Skip the check if only the running k0s has a `--bin-dir`. Without an installed service, `config validate` does not know
+        // the `--bin-dir` of the next start.
         (options.paths.bin_dir.is_some() || running.k0s_vars.paths().bin_dir.is_none()).then_some(())?;
         evidence = live;
     }

@@ -41,5 +41,7 @@ pub fn dropped(data_dir: &Path, ports: &[u16], is_node: bool) -> Option<String> 
 
 pub fn missing_programs(data_dir: &Path) -> Option<String> {
     let missing = preflight::missing_programs(data_dir);
-    (!missing.is_empty()).then(|| format!("{}; install the missing program, or correct the file that names it", missing.join("; ")))
+    (!missing.is_empty()).then(|| {
+        format!("{}; install the missing program, or correct the file that names it", missing.join("; "))
+    })
 }

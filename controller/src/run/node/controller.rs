@@ -102,7 +102,7 @@ impl Node {
         let ControllerOptions { paths, config, .. } = options;
         let Configured { place, prepared: Prepared { plan, facts, .. }, settings, .. } = configured;
         self.stop_within = stop_within(plan);
-        // Processes that an earlier k0s left running hold ports, so they are ended first.
+        // End the processes that an earlier k0s left running first, because they still hold their ports.
         for spec in plan.stages.iter().flatten() {
             self.launcher.reclaim(spec).await?;
         }
@@ -171,7 +171,7 @@ async fn configure(options: &ControllerOptions, server: Option<Program>) -> Resu
     Ok(Configured { server, evidence, place, prepared, settings })
 }
 
-/// Refuses programs that cannot take over this machine's data, and warns about doubtful ones.
+/// Refuses programs that cannot take over this machine's data, and warns about programs that may not work.
 async fn check_programs(options: &ControllerOptions, server: &Program) -> Result<Evidence, NodeError> {
     let datastore = options.datastore.clone();
     let paths = options.paths.clone();
@@ -211,7 +211,8 @@ async fn run_control_plane(
             evidence = stored_release(options).await;
             check_skew(&evidence, server, options)?;
         }
-        // A lone controller that is not on trial needs no emulation, because it records the new minor release at once.
+        // A controller without peers needs no emulation outside of an upgrade trial, because it records the new minor release
+        // at once.
         if (settings.has_peers || UpgradeRecord::is_on_trial(paths))
             && let Some(minor) = evidence.to_emulate(server, &config.spec.api)
         {
@@ -248,7 +249,7 @@ async fn run_control_plane(
     }
 }
 
-/// Returns true if this controller keeps the local history. Otherwise deletes any existing history.
+/// Returns true if this controller keeps the local history for `k0s history undo`. Otherwise deletes any existing history.
 async fn decide_on_history(options: &ControllerOptions, datastore: &Datastore) -> bool {
     let ControllerOptions { paths, config, .. } = options;
     // Keep no history on a real etcd. That cluster may return to upstream's k0s, which would never expire the history.

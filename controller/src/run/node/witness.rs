@@ -120,7 +120,8 @@ async fn vote(
     let port = spec.api.port.get();
     // Ignore a failure here. `relay_api` lists the servers again, and logs the error.
     let servers = watch::Sender::new(api_servers(paths, port).await.unwrap_or_default());
-    let mut failures = FailureLog::new("cannot save the list of controllers that k0s commands on this machine use");
+    let mut failures =
+        FailureLog::new("cannot save the list of controllers that k0s commands on this machine use");
     failures.note(note_controllers(paths).await);
     tracing::info!("all components are ready: this witness votes");
     ready();
@@ -185,7 +186,7 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
             }
         }
     };
-    // This list stays empty, because the datastore's monitor already reports a controller that is gone.
+    // The list of servers to report stays empty, because the datastore's monitor already reports a controller that is gone.
     let reported = watch::Sender::default();
     let probe = |server: &str| api_client::readyz(paths, format!("https://{server}"));
     let first_answer = async {
@@ -229,7 +230,7 @@ async fn controllers(paths: &Paths) -> Result<Vec<Member>, String> {
     Ok(group.members)
 }
 
-/// `host:port` of the API servers: the addresses that they advertise, and those of the other voters.
+/// `host:port` of the API servers: the addresses that the servers advertise, and the addresses of the other voters.
 async fn api_servers(paths: &Paths, port: u16) -> Result<Vec<String>, String> {
     let controllers = controllers(paths).await?;
     let urls = controllers.iter().flat_map(|member| &member.peer_urls);

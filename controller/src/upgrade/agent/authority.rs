@@ -1,4 +1,4 @@
-//! Checks a machine's signal against the Plan, which only administrators and the leader may write.
+//! Checks a machine's upgrade request (signal) against the Plan, which only administrators and the leader may write.
 //!
 //! Invariant: a signal counts only while a running Plan has the same command, and lists this machine as unfinished in its status.
 //! For the restart, it must also be this machine's turn. So a signal that was forged, changed, copied from another machine or
@@ -14,8 +14,8 @@ use crate::kubernetes::resources::plan::{self as resource, TargetState};
 use crate::upgrade::plan::{self, ATTEMPT, Plan};
 use crate::upgrade::signal::{Phase, Role, Signal};
 
-/// The number of times that the Plan is read before a signal is refused. The permission to read it takes a moment to reach an
-/// API server, and a leader that runs `+k0s.100` writes the Plan's status after the signal.
+/// The number of times that the Plan is read before a signal is refused. The permission to read the Plan takes a moment to reach
+/// an API server. Also, a leader that runs `+k0s.100` writes the Plan's status after the signal.
 const LOOKS_MAX: u32 = 10;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -31,7 +31,8 @@ pub enum Refusal {
     Held,
 }
 
-/// Returns the signal with the whole URL and the trial's time limit taken from the Plan. The outer error means that the API has not answered.
+/// Checks the signal, and returns it with the whole URL and the trial's time limit from the Plan. The outer error means that the
+/// API has not answered.
 pub async fn confirm(
     client: &Client,
     role: Role,

@@ -1,7 +1,8 @@
 //! Reports this machine's release and its previous release to the cluster, and rolls the machine back when the cluster does.
 //!
-//! Invariant: a rollback order on the machine's object only triggers a check. The machine rolls back only if the cluster's
-//! rollout names the upgrade in the machine's own record. An account that may only change Nodes cannot write the rollout.
+//! Invariant: a rollback order on the machine's object only triggers a check. The machine rolls back only if the cluster's rollout
+//! (the ConfigMap `k0s-upgrade`) names the same upgrade as the machine's own record. An account that may only change Nodes cannot
+//! write the rollout.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -134,8 +135,8 @@ impl Part for OwnRelease {
         machine::roll_back(paths, &installed, reason)
             .map_err(|error| with_causes(&error))
             .describe(&failure)?;
-        // A worker reports the previous release now, because `+k0s.100` would not do so. A controller counts as rolled back only
-        // when it runs again, which every release shows in its ControlNode.
+        // A worker reports the previous release now, because `+k0s.100` would not report it after the rollback. A controller
+        // counts as rolled back only when it runs again, and every release shows that in the controller's ControlNode.
         if *role == Role::Worker {
             tell(&MachineRelease { runs: own.previous.clone(), ..MachineRelease::default() }).await.ok();
         }

@@ -1,11 +1,11 @@
-//! Brings an image bundle to this node: gets it, imports it, and only then puts it into `<data>/images`.
+//! Brings an image bundle to this node: downloads it, imports it, and only then puts it into `<data>/images`.
 //!
-//! The bundles of releases would pile up there and pin their images. So each bundle that k0s has downloaded has a *mark*: a file
-//! of the same name in `<data>/upgrade/bundles`. A marked bundle is removed when no rollback can lead to its release any more, or
-//! when that release was rolled back.
+//! The bundles of old releases would pile up there and pin their images. So each bundle that k0s has downloaded has a *mark*: a
+//! file of the same name in `<data>/upgrade/bundles`. A marked bundle is removed when no rollback can lead to its release any
+//! more, or when that release was rolled back.
 //!
-//! A bundle that a Plan has added also has a mark in `<data>/upgrade/planned-bundles`, which contains the Plan's attempt. The
-//! bundle is removed if that Plan fails.
+//! A bundle that a Plan has added also has a mark in `<data>/upgrade/planned-bundles`. That file contains the id of the Plan's
+//! attempt. The bundle is removed if that Plan fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,12 +25,13 @@ use crate::operation::upgrade_record;
 use crate::upgrade::download::{DownloadError, FetchError, Source};
 use crate::upgrade::{UpgradeError, Wanted, remove};
 
-/// Annotation of a Node or ControlNode, with the attempt of a failed Plan whose bundles the machine must remove.
+/// Annotation of a Node or ControlNode that orders the machine to remove the image bundles of a failed Plan. Its value identifies
+/// that Plan's attempt.
 pub const DISCARD_ORDER: &str = "k0s.k0sproject.io/discard-bundles";
-/// The content of the mark of a bundle that was found beside a k0s binary. Such a bundle is downloaded again at the next attempt,
-/// because it may have been corrected.
+/// The content of a bundle's mark file if the bundle was found beside a k0s binary. Such a bundle is downloaded again at the next
+/// attempt, because it may have been corrected.
 const BESIDE: &[u8] = b"beside";
-/// The pause before a failed import is retried. It may have failed because containerd restarts when its configuration changes.
+/// The pause before a failed import is retried. An import can fail because containerd restarts when its configuration changes.
 const IMPORT_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// A verified bundle. Dropping it removes its file, unless it was installed.
@@ -85,8 +86,8 @@ impl Bundle {
         Ok(self)
     }
 
-    /// Downloads the bundle beside `k0s`, the source of the new binary in `file`. Returns `None` unless this node gets its images
-    /// from bundles and lacks this bundle.
+    /// Downloads the image bundle that is published beside the new k0s binary. `k0s` is the binary's source, and `file` is its local
+    /// copy. Returns `None` unless this node gets its images from bundles and lacks this bundle.
     pub(crate) async fn of_release(
         fetcher: &Fetcher<'_>,
         k0s: &Source,
@@ -202,7 +203,7 @@ pub(crate) fn added_by(paths: &Paths, attempt: &str) -> Vec<String> {
     own.map(|mark| mark.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Removes the bundles that a failed Plan has added, except for that of the running release.
+/// Removes the bundles that a failed Plan has added, except for the bundle of the running release.
 pub(crate) fn discard(paths: &Paths, attempt: &str) -> Result<(), FileError> {
     for name in added_by(paths, attempt) {
         if expected::release_in(&name, BUNDLE).as_deref().and_then(Release::parse) == Some(Release::own()) {

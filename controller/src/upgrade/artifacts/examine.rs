@@ -18,8 +18,8 @@ use super::expected::Expected;
 use crate::config::release::Release;
 use crate::upgrade::guard;
 
-/// Makes `config validate` use the flags of the running k0s, with which the upgrade will restart it. This is an environment
-/// variable and not a flag, because the binary may be of a release that does not know it.
+/// An environment variable that makes `config validate` use the flags of the running k0s, because the upgrade restarts k0s with
+/// those flags. It is not a flag, because the new binary may be of a release that does not know it.
 pub const FOR_RESTART: &str = "K0S_VALIDATE_FOR_RESTART";
 const COMMAND_WITHIN: Duration = Duration::from_secs(300);
 /// Disk space that must be left for the datastore and the logs.
@@ -66,7 +66,7 @@ pub async fn configuration(file: &Path, paths: &Paths) -> Result<(), ValidationE
     Ok(())
 }
 
-/// Has the kubelet of a newer release check the arguments of the worker that runs here.
+/// Asks the kubelet of a newer release to check the arguments of the worker that runs on this machine.
 async fn kubelet_arguments(file: &Path, paths: &Paths) -> Result<(), String> {
     let has_arguments = |status: Status| {
         status.role == "worker" && status.args.iter().any(|word| word.starts_with("--kubelet-extra-args"))
@@ -116,7 +116,7 @@ async fn run(command: &mut Command, input: &[u8]) -> Result<String, String> {
     let mut child = spawned.map_err(|error| error.to_string())?;
     let mut stdin = child.stdin.take().expect("it is a pipe");
     let ended = async {
-        // The command may exit without reading.
+        // Ignore a write error, because the command may exit without reading its input.
         stdin.write_all(input).await.ok();
         drop(stdin);
         child.wait_with_output().await

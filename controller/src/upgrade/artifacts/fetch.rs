@@ -37,7 +37,8 @@ impl Fetcher<'_> {
         let name = relay::name(planned.attempt, source);
         match &direct {
             Ok(()) if planned.role == Role::Controller => {
-                // Linking fails across file systems. The relay then downloads the file itself when it is asked.
+                // Ignore an error, because a hard link fails across file systems. The relay then downloads the file itself when
+                // it is asked.
                 relay::place(paths, &name).map(|copy| std::fs::hard_link(to, copy)).ok();
             }
             Err(FetchError::Unavailable(error)) => {

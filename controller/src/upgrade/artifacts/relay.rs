@@ -1,8 +1,8 @@
 //! Serves the files of a running Plan to machines that cannot get them from their URLs.
 //!
-//! A controller downloads a file when the first machine asks for it, and answers 503 meanwhile. Invariant: it serves only files
-//! that the Plan names and that have passed its own checks, under names that only readers of the Plan can know. The machine
-//! checks the file again.
+//! A controller downloads a file when the first machine asks for it, and answers 503 meanwhile. Invariant: a controller serves a
+//! file only if the Plan names it and it has passed the controller's own checks. Only readers of the Plan can know the name under
+//! which the file is served. The machine checks the file again.
 
 use std::collections::BTreeMap;
 use std::io::{self, SeekFrom};

@@ -35,10 +35,10 @@ use crate::upgrade::plan::{ATTEMPT, IGNORE, KEEP, TIMEOUT};
 use crate::upgrade::signal;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// The interval between two requests to the server inside a window, unless upstream's variable `K0S_UPDATE_PERIOD` sets another.
+/// The interval between two requests to the server inside a time window, unless upstream's variable `K0S_UPDATE_PERIOD` is set.
 const ASK_EVERY: Duration = Duration::from_secs(600);
-/// A failed request is retried for this long after a time that `cron` names. A later upgrade would run at a time that nobody
-/// has allowed.
+/// With the strategy `cron`, a failed request is retried for this long after the scheduled time. A later upgrade would run at a
+/// time that nobody has allowed.
 const CRON_WINDOW: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const PERIOD_VARIABLE: &str = "K0S_UPDATE_PERIOD";
@@ -125,10 +125,12 @@ impl Channels {
         let content =
             source.read(token.as_deref().map(str::trim)).await.map_err(|error| with_causes(&error))?;
         let index = text::decode(&content).ok().and_then(|text| serde_saphyr::from_str::<Index>(&text).ok());
-        let index =
-            index.ok_or_else(|| format!("{source} is not a channel file with the fields version and downloadURLs"))?;
-        let offered = Release::parse(&index.version)
-            .ok_or_else(|| format!("{source} has the version {:?}, which is not a valid k0s version", index.version))?;
+        let index = index.ok_or_else(|| {
+            format!("{source} is not a channel file with the fields version and downloadURLs")
+        })?;
+        let offered = Release::parse(&index.version).ok_or_else(|| {
+            format!("{source} has the version {:?}, which is not a valid k0s version", index.version)
+        })?;
         let offer = Offer {
             update_config: name,
             version: &index.version,
@@ -158,10 +160,10 @@ impl Channels {
         );
         if let Some(last) = last {
             plan.metadata = last.metadata;
-            // These annotations were meant for the last Plan's release.
+            // Remove these annotations unless this is a retry, because they were meant for the last Plan's release.
             plan.annotations_mut().retain(|name, _| retries > 0 || name != IGNORE && name != KEEP);
-            // The old status stays in the object, and would count for the new Plan without an attempt. A restore removes that
-            // annotation, so make sure that it exists.
+            // The old status stays in the object. Without the annotation `ATTEMPT`, that status would count for the new Plan.
+            // A restore removes the annotation, so make sure that it exists.
             plan.annotations_mut().entry(ATTEMPT.to_owned()).or_insert_with(|| "replaced".to_owned());
         }
         plan.annotations_mut().extend(config.timeout.clone().map(|timeout| (TIMEOUT.to_owned(), timeout)));
@@ -248,7 +250,8 @@ impl Part for Channels {
     }
 }
 
-/// True if any differing release is accepted. As in upstream, that applies to the strategy `cron` if a command has `forceupdate`.
+/// True if any release other than the last Plan's is accepted. As in upstream, that is the case with the strategy `cron` if a
+/// command has `forceupdate`.
 fn is_forced(spec: &Spec) -> bool {
     let mut updates = spec.plan_spec.commands.iter().flat_map(|command| &command.k0supdate);
     window::of(&spec.upgrade_strategy).is_none() && updates.any(|update| update.forceupdate == Some(true))
@@ -276,7 +279,8 @@ fn is_due(
     }
 }
 
-/// The next time of a cron expression. If it has six fields, the first is the seconds as in upstream, unless the last is a zone.
+/// The next time that matches a cron expression. If the expression has six fields, the first field is the seconds, as in upstream,
+/// unless the last field is a time zone.
 fn next_time(cron: &str, after: Timestamp) -> Result<Option<Timestamp>, String> {
     let plain = cron.parse::<Schedule>();
     let cron = cron.replace('?', "*");

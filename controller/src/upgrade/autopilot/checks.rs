@@ -68,6 +68,7 @@ pub async fn examine(
     let rollout = last.continued_by(&plan.attempt, plan.upgrade());
     if last.stage != Stage::Running && !fleet.upgraded(&rollout).is_empty() {
         // A leader that ran `+k0s.100` has already upgraded some machines, so the new release may have caused the vital failures.
+        // Remove them from the baseline, so that they count against the new release.
         baseline.failed.retain(|failed| !baseline::is_vital(failed));
     }
     let mut news: Vec<_> =
@@ -92,7 +93,7 @@ pub async fn examine(
 }
 
 /// Checks the add-ons, and ends the rollout. The add-ons need their own check, because they may change after the controllers'
-/// trials, once the last node has their images.
+/// trials: they are updated only when the last node has their new images.
 pub async fn conclude(cx: &Context, object: &resource::Plan) -> Result<Objection, Failure> {
     let plan = Plan::of(object);
     let prober = cx.prober();
@@ -125,7 +126,8 @@ pub async fn conclude(cx: &Context, object: &resource::Plan) -> Result<Objection
     Ok(None)
 }
 
-/// The reason why the gate refuses a Plan that restarts controllers. It needs no claim: the Plan itself blocks later operations.
+/// Returns the reason why `operation::gate` refuses a Plan that restarts controllers. A Plan need not announce itself with a
+/// claim, because the Plan object itself blocks later operations.
 pub async fn conflict_of_plan(cx: &Context) -> Result<Option<String>, Failure> {
     let refusal = gate::may_begin(Operation::Plan.into(), &in_flight(cx).await?).err();
     Ok(refusal.map(|refusal| refusal.running.to_string()))
@@ -173,7 +175,7 @@ pub async fn unhealthy_controller(cx: &Context, names: &[String]) -> Result<Opti
     })
 }
 
-/// The reason why this worker must not get the kubelet of that release yet.
+/// Returns the reason why this worker must not get the kubelet of `release` yet: an API server does not serve that minor release.
 pub async fn older_server(cx: &Context, worker: &Id, release: &str) -> Result<Option<String>, Failure> {
     let own = cx.fleet()?.0.get(worker).and_then(|member| member.minor());
     let Some(new) = Kubernetes::parse(release).filter(|new| Some(new.minor) > own) else { return Ok(None) };

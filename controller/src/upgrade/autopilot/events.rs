@@ -1,4 +1,4 @@
-//! The events of the Plan, which follow from the changes of its status.
+//! The Kubernetes events of the Plan, which are derived from the changes of its status.
 
 use std::collections::BTreeMap;
 

@@ -14,15 +14,17 @@ use crate::upgrade::preflight;
 use crate::upgrade::signal::Signal;
 
 pub const SUBJECT: &str = "Plan autopilot";
-/// A generous limit, because the checks have their own time limits, which grow with the size of the cluster.
+/// Time limit of a step that checks the cluster. It is generous, because the checks have their own time limits, which grow with
+/// the size of the cluster.
 const CHECKED_WITHIN: Duration = Duration::from_hours(6);
 
 #[derive(Default)]
 pub struct Facts {
     pub object: Option<resource::Plan>,
-    /// The machines found for each command that has no targets yet or may gain late workers, by the command's index.
+    /// The machines that match each command, by the command's index. They are looked up only for a command that has no targets
+    /// yet, or that may gain late workers (see `late`).
     pub discovered: BTreeMap<usize, Discovered>,
-    /// The existing machines that have an open signal or are due. During `staging`, all machines.
+    /// The existing machines that have an open upgrade request (signal), or whose turn it is. During `staging`, all machines.
     pub machines: BTreeMap<Id, Machine>,
     pub fleet: Fleet,
     pub rollout: Rollout,
@@ -30,13 +32,13 @@ pub struct Facts {
     pub leader: String,
     /// True if an UpdateConfig has made the Plan.
     pub is_from_channel: bool,
-    /// The reason why no machine may begin its turn at this time.
+    /// Set while the UpdateConfig's time window is closed: the reason why no machine may begin its turn now.
     pub closed_window: Option<String>,
     /// True during `staging` if the cluster still has the RBAC rules of upstream's agents.
     pub is_from_upstream: bool,
-    /// Before the first signal: a conflicting operation, or the reason why a controller of the Plan is not ready.
+    /// The reason why the Plan may not send its first signal: a conflicting operation, or a controller of the Plan that is not ready.
     pub unready: Option<String>,
-    /// The state and its reason, if a check of the cluster has not passed.
+    /// If a check of the cluster has not passed: the state that the Plan gets, and the reason.
     pub objection: Option<(State, String)>,
     /// How long this leader has seen the commands in their current states.
     pub waited: Duration,
@@ -50,7 +52,8 @@ pub struct Machine {
     pub platform: String,
     pub signal: Option<Signal>,
     pub is_open: bool,
-    /// How long this leader has seen this signal. The objects' timestamps are not used, because they come from other clocks.
+    /// How long this leader has seen the machine's current signal. The objects' timestamps are not used, because they come from
+    /// other clocks.
     pub waited: Duration,
     /// The reason why the machine could not restart at the last attempt.
     pub obstacle: Option<String>,
@@ -63,7 +66,7 @@ pub enum Step {
     Record(Box<PlanChange>),
     /// Carries out the change, and replaces the machine's old signal (the first of the pair) by the new one.
     Machine(Change, Id, Box<(Option<Signal>, Signal)>),
-    /// Checks the cluster for these steps, and begins the rollout of this release.
+    /// Checks the cluster for the given `preflight` steps, and begins the rollout of the release that the string names.
     Examine(Box<resource::Plan>, Vec<preflight::Step>, String),
     /// Checks the add-ons, and ends the rollout.
     Conclude(Box<resource::Plan>),
@@ -72,9 +75,9 @@ pub enum Step {
 #[derive(Debug)]
 pub enum Change {
     Open,
-    /// Lets the machine restart, after checking these controllers and draining its node.
+    /// Lets the machine restart, after checking the named controllers and draining the machine's node.
     Clear(Vec<String>),
-    /// Closes the signal, after uncordoning the machine's node.
+    /// Uncordons the machine's node, and then marks the machine's upgrade request (signal) as closed.
     Close,
 }
 
@@ -83,7 +86,7 @@ pub enum Change {
 pub struct PlanChange {
     pub object: resource::Plan,
     pub status: Status,
-    /// Annotations that get the attempt as their value before the status is written.
+    /// Names of annotations that are set to the id of the Plan's attempt before the status is written.
     pub marks: Vec<String>,
 }
 

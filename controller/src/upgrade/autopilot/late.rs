@@ -1,7 +1,7 @@
 //! Reopens a completed Plan for *late* workers, which were powered off or have joined with an earlier release. Pure.
 //!
 //! Invariant: a Plan is reopened only while its controllers still run its release, and never for a worker with a later release.
-//! A channel's Plan stays completed until its window opens, so that it blocks no other operation meanwhile.
+//! A Plan from an UpdateConfig stays completed until its time window opens, so that it blocks no other operation meanwhile.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,9 +16,9 @@ use crate::upgrade::plan::Plan;
 use crate::upgrade::releases::drift;
 use crate::upgrade::signal::Role;
 
-/// The pause before a late worker that has failed gets its signal again. The worker does not repeat a failed trial.
+/// The pause before a late worker that has failed gets its upgrade request (signal) again. The worker does not repeat a failed trial.
 const AGAIN_AFTER: Duration = Duration::from_secs(3600);
-/// The window is polled, because no watch fires when it opens.
+/// The interval at which the UpdateConfig's time window is polled, because no watch fires when the window opens.
 const WINDOW_CHECKED_EVERY: Duration = Duration::from_secs(10);
 const ROLLED_BACK: &str = "the Plan's upgrade was rolled back";
 
@@ -32,7 +32,7 @@ fn release(facts: &Facts, plan: &Plan) -> Option<Release> {
     })
 }
 
-/// The workers with an earlier release that this Plan has never reached.
+/// The workers that run an earlier release than the Plan's, and that this Plan has never reached.
 pub fn newcomers<'a>(facts: &'a Facts, plan: &Plan) -> Vec<&'a String> {
     let to = release(facts, plan);
     // If no machine runs the Plan's release, the Plan is outdated or comes from upstream's k0s.
@@ -69,7 +69,7 @@ pub fn reopen(facts: &Facts, plan: &Plan, status: &mut Status, decision: &mut De
         let mut joining = newcomers.clone();
         joining.retain(|name| selected.is_some_and(|(_, workers)| workers.contains_key(*name)));
         if !joining.is_empty() {
-            // Forget deleted nodes, or the Plan of a cluster that keeps replacing its machines would outgrow its size limit.
+            // Forget deleted nodes. Otherwise the Plan would outgrow its size limit in a cluster that keeps replacing its machines.
             targets.workers.retain(|target| nodes.contains(&target.name));
         }
         for name in &joining {

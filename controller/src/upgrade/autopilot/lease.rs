@@ -1,7 +1,7 @@
 //! Upstream's lease of Autopilot, by which scripts find the controller that carries out a Plan.
 //!
-//! Our leader carries out Plans without needing this lease. But upstream's controllers elect by it, so in a mixed cluster our
-//! leader must hold it too.
+//! Our leader carries out Plans without needing this lease. But upstream's controllers elect their Autopilot leader with it, so
+//! our leader must also hold the lease while the cluster has controllers of upstream's k0s.
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Namespace;

@@ -1,4 +1,4 @@
-//! Removes the test pods of a failed Plan, and orders the machines to remove the image bundles that it has brought.
+//! Removes the test pods of a failed Plan, and orders the machines to remove the image bundles that the Plan has added.
 //!
 //! Invariant: the bundles stay while a machine keeps the Plan's release, because the add-ons may already use their images.
 //! The order is an annotation, so a machine that is off obeys it later. `artifacts::bundles` has the machine's side.
@@ -21,9 +21,9 @@ use crate::upgrade::fleet::{Fleet, Id, Member};
 use crate::upgrade::plan::Plan;
 use crate::upgrade::signal::Role;
 
-/// Half of the time limit of the enclosing step, which must also write the Plan's final state.
+/// Time limit for the cleanup. It is half of the limit of the enclosing step, which must also write the Plan's final state.
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);
-/// The number of orders that are written concurrently.
+/// The number of machines whose annotation with the removal order is written concurrently.
 const ORDERS_IN_FLIGHT_MAX: usize = 16;
 
 /// Cleans up after a failed Plan. Errors are only logged, because they must not keep the Plan from ending.
@@ -63,8 +63,8 @@ async fn order(client: &Client, (role, name): Id, plan: &Plan) {
     }
 }
 
-/// The machines that may have bundles to remove. All controllers are included, because a controller gets its bundles through its
-/// Node, whose signal the fleet does not show.
+/// The machines that may have bundles to remove. All controllers are included. A controller gets its bundles through an upgrade
+/// request (signal) on its Node, and `fleet` does not show that request.
 fn machines_with_bundles(fleet: &Fleet, rollout: &Rollout, plan: &Plan) -> Vec<Id> {
     let upgrade = plan.upgrade();
     let updates = plan.commands.iter().filter(|command| !command.is_airgap && !command.is_forced);

@@ -4,8 +4,8 @@
 //! targets ─► `staging` ─► `turns` ─┬─► check of the add-ons ─► Completed ─► `late` ─► `turns`
 //!                                  └─► failure ─► `rollback::cluster` ─► ApplyFailed
 //! ```
-//! Invariant: nothing advances while a signal of another Plan is open, and a Plan's final status says which release the machines
-//! have ended up with.
+//! Invariant: nothing advances while a machine has an open upgrade request (*signal*) from another Plan. A Plan's final status
+//! says which release the machines have ended up with.
 
 use std::time::Duration;
 
@@ -116,7 +116,7 @@ fn advance(
         }
     }
     if status.failure().is_some() {
-        // Keep the Plan running until its signals are closed. `end_failure` then sets the final state.
+        // Keep the Plan running until the signals of all its machines are closed. `end_failure` then sets the final state.
         status.state = State::SchedulableWait;
     }
     holds
@@ -135,7 +135,9 @@ fn end_failure(facts: &Facts, plan: &Plan, status: &mut Status) {
     let outcome = match rollout.stage {
         _ if rollout.attempt != plan.attempt => String::new(),
         _ if upgraded.is_empty() => "; all machines have their old release".to_owned(),
-        Stage::RollingBack => format!("; the cluster is rolling back to its old release, and waits for {upgraded}"),
+        Stage::RollingBack => {
+            format!("; the cluster is rolling back to its old release, and waits for {upgraded}")
+        }
         _ => format!("; the new release stays on {upgraded}, because {}", rollout.reason),
     };
     let failed = status
@@ -146,8 +148,8 @@ fn end_failure(facts: &Facts, plan: &Plan, status: &mut Status) {
     status.settle();
 }
 
-/// Closes the signals of a Plan that has changed, ended or been deleted. A machine on trial may finish first. Returns true if
-/// any such signal is open.
+/// Closes the upgrade requests (signals) of a Plan that has changed, ended or been deleted. A machine in the trial of a new
+/// release may finish that trial first. Returns true if any such signal is open.
 fn close_other_signals(facts: &Facts, attempt: Option<&String>, decision: &mut Decision<Step>) -> bool {
     let mut has_any = false;
     for (id, machine) in facts.machines.iter().filter(|(_, machine)| machine.is_open) {

@@ -1,7 +1,8 @@
 //! The annotation by which a Plan names the UpdateConfig that has made it.
 //!
-//! Invariant: the annotation counts only for the `id` and `timestamp` that it was written with. `kubectl apply` keeps
-//! annotations, and an operator's own Plan must not wait for the channel's window.
+//! Invariant: the annotation counts only while the Plan has the `id` and `timestamp` that the annotation was written with. If an
+//! operator replaces the Plan with `kubectl apply`, the annotation stays, but the operator's Plan must not wait for the
+//! UpdateConfig's time window.
 
 use jiff::Zoned;
 use kube::ResourceExt;
@@ -21,7 +22,7 @@ pub struct Origin {
     pub update_config: String,
     /// The number of earlier Plans for the same release, which have all failed.
     pub retries: u32,
-    /// The window when the Plan was made. It applies if the UpdateConfig has been deleted.
+    /// The UpdateConfig's time window when the Plan was made. It applies if the UpdateConfig has been deleted.
     window: Option<Periodic>,
     id: String,
     timestamp: String,

@@ -1,7 +1,8 @@
 //! Reads the Plan and its machines for `Pilot`, at a cost that does not grow with the cluster.
 //!
-//! Invariant: the Plan, the rollout and the machines whose turn it is are never older than the pilot's last step. They come from
-//! the API, but only after a step or a change, so a Plan that waits makes no request. All other machines come from a cache.
+//! Invariant: the Plan, the rollout and the machines whose turn it is are never older than the pilot's last step. These objects
+//! are read from the API, but only after a step or a change, so a Plan that waits makes no request. All other machines come from
+//! a cache.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -118,7 +119,7 @@ impl Reader {
         self.stored.get((self.ended_steps.load(Ordering::Relaxed), versions), read).await
     }
 
-    /// The selected machines, and those of `due` that exist.
+    /// Returns the machines that `selection` selects, and each machine in `due` that exists. The latter are read from the API.
     pub async fn machines(&self, selection: Selection, due: Vec<Id>) -> Result<BTreeMap<Id, Marks>, Failure> {
         let mut machines = BTreeMap::new();
         for role in [Role::Controller, Role::Worker] {
@@ -141,7 +142,7 @@ impl Reader {
         Ok(machines)
     }
 
-    /// The targets of each command of a completed Plan. They are found again only when the newcomers have changed.
+    /// The targets of each command of a completed Plan. The targets are looked up again only when `newcomers` have changed.
     pub async fn discover_for(
         &self,
         plan: &Plan,

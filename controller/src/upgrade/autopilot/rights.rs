@@ -1,4 +1,5 @@
-//! Allows nodes to read the Plan and the rollout, against which they check their signals and rollback orders.
+//! Allows nodes to read the Plan and the rollout (the ConfigMap `k0s-upgrade`). Nodes check the upgrade requests (signals) and
+//! rollback orders in their annotations against these two objects.
 //!
 //! These RBAC objects belong to no stack, because a leader that runs `+k0s.100` would prune them in the middle of a Plan.
 

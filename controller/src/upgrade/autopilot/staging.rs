@@ -53,7 +53,9 @@ pub fn advance(
         to_roll_back.first().map(|(id, _)| format!("{} is still rolling back the last upgrade", id.1));
     if let Some(reason) = rolling_back.or(facts.unready.clone()) {
         return match status.state == State::Schedulable && facts.waited > ANSWER_WITHIN.min(plan.patience()) {
-            true => status.describe(State::ApplyFailed, format!("the Plan could not begin, because {reason}")),
+            true => {
+                status.describe(State::ApplyFailed, format!("the Plan could not begin, because {reason}"))
+            }
             false => status.describe(State::Schedulable, format!("waits, because {reason}")),
         };
     }
@@ -64,7 +66,7 @@ pub fn advance(
             format!("getting and examining the files on {}", fleet::named(busy)),
         );
     }
-    // Do not check the cluster while the window is closed, because the results would be outdated when it opens.
+    // Do not check the cluster while the UpdateConfig's time window is closed. The results would be outdated when it opens.
     if let Some(reason) = facts.closed_window.as_ref().filter(|_| facts.objection.is_none()) {
         return status.describe(State::SchedulableWait, format!("waits, because {reason}"));
     }
@@ -84,7 +86,8 @@ pub fn advance(
     status.describe(state, description);
 }
 
-/// Signals each machine's first command. Returns the machines that are still busy with it, or `None` if a machine has failed.
+/// Sends each machine an upgrade request (signal) for its first command. Returns the machines that are still busy with that
+/// command, or `None` if a machine has failed.
 fn get_files(
     facts: &Facts,
     plan: &Plan,
@@ -113,7 +116,7 @@ fn get_files(
             busy.push(id.1);
             continue;
         }
-        // Upstream's agent may restart as soon as it has the binary, so it gets its signal only when it is its turn.
+        // Upstream's agent may restart as soon as it has the binary, so its machine gets the signal only at the machine's turn.
         if facts
             .fleet
             .0

@@ -1,8 +1,8 @@
-//! Decides whether the release that a channel offers replaces the existing Plan. Pure.
+//! Decides whether the release that an update channel offers replaces the existing Plan. Pure.
 //!
 //! Invariant: a running Plan is never replaced. A release is not tried again if it has restarted a machine and failed, or if an
 //! operator has undone it by a rollback or a restore. A failed Plan is never replaced by a Plan for a release that is older than
-//! the leader's. `channel` calls this.
+//! the leader's release. `channel` calls this.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -93,12 +93,12 @@ fn after_failure(offer: &Offer, cluster: &Cluster, object: &resource::Plan, stat
     }
 }
 
-/// True if the failed Plan can safely be retried. False for a Plan from a restored backup: it may have continued after the
-/// backup, and the operator may have restored in order to get rid of its release.
+/// True if the failed Plan can safely be retried. False for a Plan from a restored backup, because the Plan may have continued
+/// after the backup. The operator may even have restored the backup in order to undo the Plan's release.
 fn has_changed_nothing(object: &resource::Plan, plan: &Plan, rollout: &Rollout) -> bool {
     let has_restarted = object.annotations().get(RESTARTED) == Some(&plan.attempt);
     let has_passed_checks = rollout.attempt == plan.attempt;
-    // A Plan without an origin comes from an earlier release's leader, which does not record restarts either.
+    // A Plan without the `Origin` annotation was made by a leader of an earlier release, which does not record restarts either.
     let may_have_restarted = has_passed_checks && Origin::of(object).is_none();
     let was_stopped = has_passed_checks && rollout.reason == BY_HAND;
     !(has_restarted || may_have_restarted || was_stopped || resource::is_history(object))

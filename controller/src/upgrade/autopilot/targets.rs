@@ -15,10 +15,10 @@ use crate::upgrade::fleet::{self, Fleet, Id};
 use crate::upgrade::plan::{Command, Plan};
 use crate::upgrade::signal::Role;
 
-/// The number of faulty machines that a command's description names.
+/// The most faulty machines that are named in the description in a command's status.
 const PROBLEMS_MAX: usize = 10;
-/// The size up to which a Plan's spec, annotations and status may grow. The datastore takes 1.5 MiB by default, and the rest is left
-/// for descriptions and for the metadata that the API server adds.
+/// The size up to which a Plan's spec, annotations and status may grow. The datastore accepts objects of 1.5 MiB by default. The
+/// rest of that size is left for descriptions and for the metadata that the API server adds.
 const PLAN_BYTES_MAX: usize = (1536 - 32) * 1024;
 
 /// The platform of each machine, by the machine's name. `None` if the machine does not exist.
@@ -34,10 +34,11 @@ pub fn platform(machine: &ObjectMeta) -> String {
     format!("{}-{}", label("kubernetes.io/os"), label("kubernetes.io/arch"))
 }
 
-/// Puts the machines into the order of their turns: first those that the Plan names, in its order, and then the others by name.
+/// Puts the machines into the order of their turns. The machines that the Plan names come first, in the Plan's order. The other
+/// machines follow, sorted by name.
 ///
-/// Among the others, the leader comes late, so that it hands the Plan over only once. A witness comes last, because its trial
-/// does not run the new control plane.
+/// Among those other machines, the leader comes late, so that it hands the Plan over only once. A witness comes last, because its
+/// trial does not run the new control plane.
 pub fn order(command: &Command, fleet: &Fleet, leader: &str, progress: &mut Progress) {
     let places = |machines: &Option<Machines>| -> BTreeMap<String, usize> {
         let names =
@@ -58,7 +59,8 @@ pub fn order(command: &Command, fleet: &Fleet, leader: &str, progress: &mut Prog
     progress.targets_mut(Role::Worker).sort_by_key(|target| workers.get(&target.name));
 }
 
-/// Marks the machines that run a later release than their command installs as completed. A channel never downgrades a machine.
+/// Marks a machine as completed if it already runs a later release than its command installs. A Plan from an update channel never
+/// downgrades a machine.
 pub fn skip_newer(plan: &Plan, fleet: &Fleet, status: &mut Status, now: &str) {
     let is_newer = |at: usize, id: &Id| {
         let command = plan.commands.get(at).filter(|command| !command.is_airgap && !command.is_forced);
@@ -109,7 +111,8 @@ pub fn enter(discovered: Discovered, command: &Command, progress: &mut Progress,
     };
     let targets =
         Targets { controllers: targets(controllers, "ControlNode"), workers: targets(workers, "Node") };
-    // An image command may match no machine, because a channel's Plan has one even in a cluster without nodes.
+    // An image command may match no machine, because a Plan from an update channel has such a command even in a cluster
+    // without nodes.
     if !command.is_airgap && targets.controllers.is_empty() && targets.workers.is_empty() {
         problems.push("the field targets matches no machine".to_owned());
     }

@@ -1,8 +1,9 @@
 //! Takes the machines of one command through their drains and trials. Pure.
 //!
-//! Invariant: a machine restarts only when the stored status says that it is its turn, and gets its final state only when its
-//! signal is closed. A worker that is off is skipped, unless its trial has begun, because then the new release may have taken it
-//! down. Outside of a channel's window no drain or restart begins, but one that has begun continues.
+//! Invariant: a machine restarts only when the stored status says that it is the machine's turn. It gets its final state only when
+//! its upgrade request (*signal*) is closed. A worker that is off is skipped, unless its trial has begun, because then the new
+//! release may have taken it down. Outside of an UpdateConfig's time window, no drain or restart begins, but a drain or restart
+//! that has begun continues.
 
 use super::facts::{Change, Facts, Machine, Step, change};
 use crate::kubernetes::reconcile::Decision;
@@ -11,14 +12,15 @@ use crate::upgrade::fleet;
 use crate::upgrade::plan::{self, Action, Plan};
 use crate::upgrade::signal::{Phase, Role, Signal};
 
-/// The stored reason in the closed signal of a skipped worker. Leaders of other releases compare it, so it must not be reworded.
+/// The reason that is stored in a skipped worker's upgrade request (signal) when the leader closes that request. Leaders of other
+/// releases compare this text, so it must not be reworded.
 const OFF: &str = "it is off";
 
 /// The state of a machine whose turn it is.
 enum TurnState {
     /// The machine is being upgraded. The text says what it is doing or waiting for.
     InFlight(Option<String>),
-    /// The machine has failed, and its signal is being closed.
+    /// The machine has failed, and the leader is marking the upgrade request (signal) in the machine's annotations as closed.
     Failing,
     Ended(Result<(), String>),
     Off,
@@ -41,7 +43,8 @@ pub fn advance(
         .filter(|target| target.0 < at && is_left_out(target.2))
         .map(|target| target.1)
         .collect();
-    // An image command that precedes a k0s command is part of staging, so it waits neither for a pause nor for the window.
+    // An image command that precedes a k0s command belongs to the download phase (`staging`). So it runs even if the Plan is
+    // paused or its time window is closed.
     let may_wait =
         !plan.commands[at].is_airgap || plan.commands[at..].iter().all(|command| command.is_airgap);
     let is_paused = plan.is_paused && may_wait;
@@ -65,7 +68,9 @@ pub fn advance(
             }
             None if role == Role::Worker => TurnState::Off,
             None => TurnState::Ended(Err("the machine's ControlNode was deleted".to_owned())),
-            Some((_, None)) => TurnState::Ended(Err("the Plan has no file for the machine's platform".to_owned())),
+            Some((_, None)) => {
+                TurnState::Ended(Err("the Plan has no file for the machine's platform".to_owned()))
+            }
             Some((machine, _))
                 if left_out.contains(&id)
                     || facts.fleet.is_off(&id) && !has_restarted(machine, is_pending) =>
@@ -147,7 +152,8 @@ pub fn advance(
     holds
 }
 
-/// True if the machine has been told to restart. Also true if it has reported a failure, as its Node may then still look off.
+/// True if the machine has been told to restart. Also true if it has reported a failure, because its Node may then still look as
+/// if the machine were off.
 fn has_restarted(machine: &Machine, is_pending: bool) -> bool {
     let phase = machine.signal.as_ref().and_then(Signal::phase);
     !is_pending && !matches!(phase, None | Some(Phase::Downloading | Phase::Cordoning))

@@ -16,11 +16,14 @@ pub fn of(strategy: &Strategy) -> Option<&Periodic> {
     (strategy.r#type == "periodic").then_some(&strategy.periodic)
 }
 
-/// A window may reach past midnight.
+/// Returns true if `now` is inside the window. A window may reach past midnight.
 pub fn is_open(periodic: &Periodic, now: &Zoned) -> Result<bool, String> {
     let Periodic { days, start_time, length } = periodic;
     let wrong = |name: &str, example: &str| {
-        format!("upgradeStrategy.periodic.{name} is {}: give a value such as {example}", json!(periodic)[name])
+        format!(
+            "upgradeStrategy.periodic.{name} is {}: give a value such as {example}",
+            json!(periodic)[name]
+        )
     };
     let start = Time::strptime("%H:%M", start_time).map_err(|_| wrong("startTime", "03:00"))?;
     let length = length

@@ -27,7 +27,7 @@ const REDIRECTS_MAX: usize = 10;
 
 pub enum Route {
     Direct,
-    /// To a controller's relay, whose certificate is signed by one of these CAs.
+    /// The request goes to a controller's relay, which serves the files of a Plan. One of these CAs has signed its certificate.
     Relay(Vec<CertificateDer<'static>>),
 }
 
@@ -43,11 +43,13 @@ pub struct Transfer {
     /// Time without a new byte after which the transfer fails.
     patience: Duration,
     reply: Option<Response>,
-    /// The offset in the file of the reply's next byte. `returned` is the offset of the first byte that was not returned yet.
+    /// The position in the file of the reply's next byte. `returned` is the position of the first byte that the caller has
+    /// not received yet.
     read: u64,
     returned: u64,
     has_answered: bool,
-    /// The ETag or modification time. It is compared only if nothing else verifies the file, because mirrors may differ in it.
+    /// The file's ETag or modification time. It is compared between attempts only if no checksum or signature verifies the
+    /// file, because mirrors may report different values for the same file.
     version: Option<HeaderValue>,
     is_unchecked: bool,
     is_relayed: bool,
@@ -90,8 +92,8 @@ fn pause_of(reply: &Response) -> Option<Duration> {
 }
 
 impl Transfer {
-    /// `is_unchecked` means that no checksum or signature will be verified. Then no redirect or proxy may expose the reply to
-    /// tampering.
+    /// `is_unchecked` means that no checksum or signature will be verified. In that case the transfer must not use a redirect
+    /// or a proxy through which somebody could tamper with the reply.
     pub fn new(
         url: &Url,
         token: Option<&str>,
@@ -139,7 +141,7 @@ impl Transfer {
                 Err(failure) => failure,
             };
             if self.is_relayed && !failure.pause.is_zero() {
-                // The controller is still downloading the file. Wait without a limit, because the controller has its own.
+                // The controller is still downloading the file. Wait without a time limit, because the controller's download has one.
                 sleep(failure.pause).await;
                 begun = Instant::now();
                 continue;
@@ -170,7 +172,10 @@ impl Transfer {
             }
         }
         match self.read < self.size.unwrap_or(self.returned) {
-            true => Err(Failure { is_final: false, ..refusal("the server's reply ended before the end of the file") }),
+            true => Err(Failure {
+                is_final: false,
+                ..refusal("the server's reply ended before the end of the file")
+            }),
             false => Ok(None),
         }
     }

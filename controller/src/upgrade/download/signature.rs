@@ -13,7 +13,7 @@ const ALGORITHMS: [&dyn VerificationAlgorithm; 3] = [
     &signature::RSA_PKCS1_2048_8192_SHA256,
 ];
 
-/// The trusted public keys. Any one of them may have made the signature. There are two while a key is being replaced.
+/// The trusted public keys. A signature by any one of them is accepted. During a key rotation, the list has two keys.
 pub struct Keys(Vec<SubjectPublicKeyInfoDer<'static>>);
 
 impl Keys {

@@ -27,7 +27,7 @@ pub struct Before {
     id: String,
     /// The subjects of the problems that kept the machine from being ready.
     problems: Vec<String>,
-    /// The baseline of a manual upgrade. A Plan's baseline is stored in the cluster's rollout instead.
+    /// The result of `k0s check` before a manual upgrade. For a Plan, that result is stored in the cluster's rollout record.
     pub baseline: Option<Baseline>,
 }
 
@@ -74,7 +74,7 @@ impl Before {
     pub fn illness(&self, mut status: Status) -> Option<String> {
         let is_explained = status.problems.iter().any(|problem| problem.severity.prevents_readiness());
         status.problems.retain(|problem| self.is_new(problem));
-        // Put the trial's own problem last, because its check only waits for the other problems to end.
+        // Put the problem that the trial itself reports last, because the trial's check only waits for the other problems to end.
         status.problems.sort_by_key(|problem| (problem.severity, problem.subject == TRIAL));
         if is_explained && status.problems.is_empty() {
             status.ready = Some(true);

@@ -1,4 +1,4 @@
-//! Predicts which nodes a Plan drains, and which pods those drains delete for good. `autopilot::drain` follows the same rules.
+//! Predicts which nodes a Plan drains, and which pods those drains delete permanently. `autopilot::drain` has the same rules.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::upgrade::trial::probes::readiness;
 
 /// The field selector of the pods that a drain looks at.
 pub const UNFINISHED: &str = "status.phase!=Succeeded,status.phase!=Failed";
-/// Size of the list in one warning, which must fit into an event. Further pods get another warning.
+/// The size limit for the list of pod names in one warning, which must fit into an Event. More pods go into another warning.
 const NAMES_BYTES_MAX: usize = 900;
 
 /// The properties of a node that decide whether pods can be scheduled on it.
@@ -60,7 +60,7 @@ pub async fn among(client: &Client, nodes: &[String]) -> kube::Result<BTreeSet<S
 pub async fn lost_pods(client: &Client, nodes: &BTreeSet<String>) -> kube::Result<Vec<String>> {
     let fields = match Vec::from_iter(nodes)[..] {
         [] => return Ok(Vec::new()),
-        // A worker may list only its own pods.
+        // Select by node name, because a worker may list only its own pods.
         [node] => format!("spec.nodeName={node},{UNFINISHED}"),
         _ => UNFINISHED.to_owned(),
     };

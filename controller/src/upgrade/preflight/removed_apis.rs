@@ -58,7 +58,7 @@ fn get(path: &str) -> Request<Vec<u8>> {
     Request::get(path).body(Vec::new()).expect("the path is valid")
 }
 
-/// Kubernetes' own resources that have objects, without the core group.
+/// Returns the built-in Kubernetes resources that can be listed, except those of the core group.
 async fn built_in(client: &Client) -> kube::Result<Versions> {
     let own = "/apis/apiregistration.k8s.io/v1/apiservices?labelSelector=kube-aggregator.kubernetes.io/automanaged%3Donstart";
     let services = client.request::<Value>(get(own)).await?;

@@ -10,7 +10,7 @@ use crate::plan::emulation::Served;
 use crate::upgrade::fleet::{Fleet, Id};
 use crate::upgrade::signal::Role;
 
-/// Minor releases by which a kubelet may be older than an API server.
+/// The maximum number of minor releases by which a kubelet may be older than an API server.
 const KUBELET_OLDER_MAX: u32 = 3;
 
 /// Describes the first step that would break the policy. A pair of machines that already breaks it is ignored.
@@ -53,7 +53,7 @@ fn broken_rule(a: (Role, u32), b: (Role, u32)) -> Option<&'static str> {
     }
 }
 
-/// The reason why this worker, which sees only its API server, must not change to that release of k0s.
+/// The reason why this worker must not change to the k0s release `version`. A worker can compare only with its API server.
 pub async fn of_worker(client: &Client, version: &str) -> Option<String> {
     let minor = Kubernetes::parse(version).filter(|new| new.minor > Kubernetes::default().minor)?.minor;
     let server = Served::by(client).await?.behaviour;

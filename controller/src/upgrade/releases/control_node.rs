@@ -1,4 +1,4 @@
-//! This controller's ControlNode: the object by which Plans and Cluster API know it.
+//! Maintains this controller's ControlNode, the object that represents the controller for Plans and for Cluster API.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,8 @@ impl Part for OwnControlNode {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        // Read the flag first. Otherwise an object from before the first write could be taken for another controller's.
+        // Read `has_written` before the object. Otherwise an object that was read before this controller's first write could be
+        // mistaken for the object of another controller.
         let has_written = *self.has_written.get();
         let found = self
             .objects

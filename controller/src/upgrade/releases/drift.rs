@@ -36,7 +36,7 @@ impl Releases {
 
 impl Part for Releases {
     type Facts = (Fleet, Timestamp);
-    /// The fleet, and the metric's labels for each machine that differs: its name, its release, and the expected release.
+    /// All machines of the cluster, and the metric labels of each machine that differs: name, release and expected release.
     type Step = (Fleet, Vec<[String; 3]>);
 
     fn subject(&self) -> Subject {
@@ -66,7 +66,8 @@ impl Part for Releases {
         }
         if !differing.is_empty() {
             let named = fleet::named(differing.iter().map(|[name, runs, _]| format!("{name} ({runs})")));
-            let subject = Subject::warning(SUBJECT).remedy("upgrade these machines, unless a Plan is already upgrading them");
+            let subject = Subject::warning(SUBJECT)
+                .remedy("upgrade these machines, unless a Plan is already upgrading them");
             decision.problem(subject, format!("these machines do not run {expected}: {named}"));
         }
         decision.step(Subject::warning(SUBJECT), (fleet, differing));

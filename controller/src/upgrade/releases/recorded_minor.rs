@@ -2,8 +2,8 @@
 //!
 //! Invariant: the recorded release rises only when every controller, running or not, has passed its trial of the new release.
 //! Until then each controller may start with the old release. Every controller runs this part, and writes its own release into
-//! its lease. A controller that has left the cluster, and so has no ControlNode, does not count, because Cluster API upgrades by
-//! replacing the machines.
+//! its Lease. A controller that has left the cluster has no ControlNode, and is ignored. That is necessary because Cluster API
+//! upgrades a cluster by replacing its machines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +39,7 @@ const TRIAL_CHECKED_EVERY: Duration = Duration::from_secs(1);
 pub struct RecordedRelease {
     cx: Context,
     minor: u32,
-    /// `None` if there can be no other controller.
+    /// The Leases of all controllers. `None` if there can be no other controller.
     leases: Option<Cache<Noted>>,
 }
 
@@ -183,8 +183,8 @@ impl Part for RecordedRelease {
     }
 }
 
-/// The lease of a controller that has an earlier release. A machine whose address has changed has several leases, and the newest
-/// release among them counts.
+/// Finds the Lease of a controller whose minor release is older than `wanted`. A machine whose address has changed has several
+/// Leases, and only the newest release in them counts.
 fn behind(leases: &BTreeMap<String, Noted>, wanted: u32) -> Option<&String> {
     let is_behind = |lease: &Noted| {
         let mut of_machine = leases.values().filter(|other| other.node == lease.node);

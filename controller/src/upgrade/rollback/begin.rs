@@ -1,4 +1,5 @@
-//! Begins the rollback of the whole cluster for `k0s upgrade --rollback --cluster`: checks it, and records it in the rollout.
+//! Begins the rollback of the whole cluster for `k0s upgrade --rollback --cluster`. Checks that the rollback is possible, and
+//! writes it to the rollout, which is the cluster's record of its last upgrade.
 
 use super::machine;
 use crate::kubernetes::reconcile::{Failure, api};
@@ -25,7 +26,7 @@ pub enum BeginError {
     ControllerStays(String),
     #[error("no machine has an upgrade that it could roll back")]
     NothingUpgraded,
-    /// The previous release could not run again.
+    /// The previous release would no longer be able to run.
     #[error("{0}")]
     TooLate(String),
     #[error(transparent)]
@@ -59,7 +60,8 @@ pub async fn record_rollback(
     Ok(rollout)
 }
 
-/// The rollout that rolls back a running Plan or, if no Plan runs, the upgrades that have installed the newest release.
+/// Builds the rollout record for the rollback of a running Plan. If no Plan runs, the record rolls back the upgrades that
+/// have installed the newest release.
 fn rollback_record(
     fleet: &Fleet,
     last: &Rollout,

@@ -1,8 +1,8 @@
 //! Rolls the cluster back when a Plan has failed or was deleted half way: the workers first, then one controller at a time.
 //!
 //! Every controller runs this part, because the leader may by then run a release that cannot roll back a cluster. All controllers
-//! reach the same decisions. Among the controllers, each gives the rollback order only to itself or to a witness, and only when
-//! the others are healthy. No node is drained, so pods keep running.
+//! reach the same decisions. A controller never orders another controller to roll back, except a witness. It gives the order to
+//! itself or to a witness only when the other controllers are healthy. No node is drained, so pods keep running.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const REPLACED_WITHIN: Duration = Duration::from_secs(20);
 /// Time after which the controllers no longer wait for workers that cannot roll back.
 const WORKERS_BACK_WITHIN: Duration = Duration::from_secs(300);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The most rollback orders that are given in one round.
+/// The maximum number of machines that are ordered to roll back in one round.
 const ORDERS_MAX: usize = 5;
 
 pub struct ClusterRollback {
@@ -46,7 +46,7 @@ pub struct Facts {
     fleet: Fleet,
     /// Name of this controller.
     own: String,
-    /// Time without progress.
+    /// The time since the rollback last made progress.
     waited: Duration,
 }
 
@@ -105,7 +105,8 @@ impl ClusterRollback {
     }
 }
 
-/// The rollout in its next stage, if its stage must change. This is called only while no machine has an open signal.
+/// Returns the rollout in its next stage, if the stage must change. This is called only after the leader has closed the
+/// upgrade requests (signals) of all machines.
 fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Rollout> {
     let is_running = rollout.stage == Stage::Running;
     let ended = |rollout, reason: String| Rollout { stage: Stage::Ended, reason, ..rollout };
@@ -118,18 +119,20 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
             fleet.0.iter().filter(|(id, member)| rollout.machines.contains(&id.1) && !member.is_off);
         let is_done = targets.all(|(_, member)| member.release() == Release::parse(&rollout.to));
         return (is_running && *waited >= REPLACED_WITHIN).then(|| match is_done {
-            true => ended(rollout.clone(), "every machine had this release when the Plan was deleted".to_owned()),
+            true => {
+                ended(rollout.clone(), "every machine had this release when the Plan was deleted".to_owned())
+            }
             false => rolled_back(rollout.clone(), "the Plan was deleted".to_owned()),
         });
     };
-    // A Plan that a restore has ended counts as failed, but that says nothing about the machines.
+    // A Plan from before a restore counts as failed, but that does not mean that any machine has failed.
     if resource::is_history(object) {
         return is_running.then(|| ended(rollout.clone(), String::new()));
     }
     let plan = Plan::of(object);
     let status = plan.status_in(object)?;
     let own = Rollout { keeps: plan.keeps, ..rollout.continued_by(&plan.attempt, plan.upgrade()) };
-    // A leader that runs `+k0s.100` writes no rollout, so machines may have been upgraded without one.
+    // A leader that runs `+k0s.100` writes no rollout record, so machines may have been upgraded without such a record.
     let is_unrecorded =
         rollout.attempt != plan.attempt && !plan.is_reopened && !fleet.upgraded(&own).is_empty();
     match status.failure() {
@@ -142,8 +145,8 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
     }
 }
 
-/// The controller that this controller orders to roll back now: itself, or a witness, which does not run this part. A witness
-/// comes first, because controllers that are back on the previous release might not give it an order.
+/// Chooses the machine that this controller orders to roll back now: itself, or a witness, which does not run this part. A
+/// witness comes first, because controllers that are back on the previous release might not give the witness an order.
 fn controller_in_turn<'a>(controllers: Vec<(&'a Id, &'a Member)>, own: &str) -> Option<(&'a Id, &'a Member)> {
     let described = controllers.into_iter().map(|(id, member)| turns::Controller {
         name: (id, member),
@@ -170,7 +173,8 @@ impl Part for ClusterRollback {
         let own = self.cx.settings.control_node();
         let fleet = self.cx.fleet()?;
         if fleet.0.values().any(|member| member.has_open_signal) {
-            // The Plan is still at work. It changes often and may be large, so do not read it until the last signal is closed.
+            // A machine still has an open upgrade request (signal). The Plan changes often and may be large, so do not read the Plan
+            // until the leader has closed the last request.
             *self.seen.get() = None;
             return Ok(Facts {
                 object: None,
@@ -210,14 +214,17 @@ impl Part for ClusterRollback {
         if !to_roll_back.is_empty() {
             let names = fleet::named(to_roll_back.iter().map(|(id, _)| &id.1));
             let remedy = "run `k0s status` on a machine to see what it waits for";
-            decision.problem(subject.clone().remedy(remedy), format!("the upgrade is being rolled back on {names}"));
+            decision.problem(
+                subject.clone().remedy(remedy),
+                format!("the upgrade is being rolled back on {names}"),
+            );
         }
         let (controllers, mut due): (Vec<_>, Vec<_>) =
             to_roll_back.into_iter().partition(|(id, _)| id.0 == Role::Controller);
         if due.is_empty() || facts.waited > WORKERS_BACK_WITHIN {
             due.extend(controller_in_turn(controllers, &facts.own));
         }
-        // Order powered-off workers now. When they are powered on, there might be no controller left that can give the order.
+        // Give powered-off workers their order now. When they are powered on, no controller may be left that can give the order.
         let rolled_back =
             facts.fleet.0.iter().filter(|(_, member)| facts.rollout.rolls_back(&member.standing.upgrade));
         due.extend(rolled_back.filter(|(_, member)| member.is_off));

@@ -14,13 +14,15 @@ use crate::upgrade::{
     Installed, UpgradeError, has_same_content, lock, note_rollback, refuse_own_rotation, remove, rename,
 };
 
-/// Ends a trial, or else puts the previous binary back. A running k0s must be restarted afterwards. The call can be repeated
-/// after an interruption.
+/// Ends the trial of a new release, or puts the previous binary back if no trial runs. A running k0s must be restarted
+/// afterwards. The call can be repeated after an interruption.
 pub fn roll_back(paths: &Paths, installed: &Installed, reason: String) -> Result<(), UpgradeError> {
     let _lock = lock(installed)?;
     let record = UpgradeRecord::read(paths)?;
     if let Some(UpgradeRecord { state: UpgradeState::RolledBack, from, to, .. }) = &record {
-        return Err(UpgradeError::Refused(format!("this machine has already rolled back from {to} to {from}")));
+        return Err(UpgradeError::Refused(format!(
+            "this machine has already rolled back from {to} to {from}"
+        )));
     }
     let is_previous_installed = match &record {
         Some(record) => record.state == UpgradeState::Trial || is_put_back(installed)?,
@@ -35,7 +37,10 @@ pub fn roll_back(paths: &Paths, installed: &Installed, reason: String) -> Result
 fn put_back(installed: &Installed) -> Result<(), UpgradeError> {
     let previous = installed.previous();
     if !previous.is_file() {
-        return Err(UpgradeError::Refused(format!("there is no previous binary {} to roll back to", previous.display())));
+        return Err(UpgradeError::Refused(format!(
+            "there is no previous binary {} to roll back to",
+            previous.display()
+        )));
     }
     remove(&installed.rolled_back())?;
     // Keep the newer binary by a hard link, which needs no space, because the rollback must work on a full disk.
@@ -45,13 +50,13 @@ fn put_back(installed: &Installed) -> Result<(), UpgradeError> {
     Ok(rename(&previous, &installed.0)?)
 }
 
-/// True if a rollback has replaced the binary. If the record does not say so, that rollback was interrupted.
+/// True if a rollback has replaced the binary. If the upgrade record shows no rollback, the rollback was interrupted.
 fn is_put_back(installed: &Installed) -> Result<bool, FileError> {
     let newer = installed.rolled_back();
     Ok(!installed.previous().exists() && newer.is_file() && !has_same_content(&newer, &installed.0)?)
 }
 
-/// The reason why the previous binary or its Kubernetes would not start on the data of the controller that runs here.
+/// The reason why the previous binary, or the Kubernetes in it, would not be able to start on this controller's data.
 async fn skew(paths: &Paths) -> Option<String> {
     let UpgradeRecord { from, installed, .. } = UpgradeRecord::read(paths).ok()??;
     if let Some(target) = Moves::in_use(paths) {
@@ -83,10 +88,11 @@ pub async fn refusal(paths: &Paths, installed: &Installed) -> Option<String> {
     }
 }
 
-/// Examines the previous binary as strictly as a new one, because no trial follows and an operator may not be present.
+/// Examines the previous binary as strictly as a new one, because it gets no trial run, and an operator may not be present.
 pub async fn examine(paths: &Paths, installed: &Installed) -> Result<(), String> {
     skew(paths).await.map_or(Ok(()), Err)?;
-    // A command that bypasses the gate may have begun a rotation. Roll back anyway, unless the previous release cannot finish it.
+    // A command that bypasses the check for conflicting operations may have begun a rotation. Roll back anyway, unless the
+    // previous release cannot finish that rotation.
     let previous = UpgradeRecord::read(paths).ok().flatten().and_then(|record| Release::parse(&record.from));
     if !previous.is_some_and(Release::follows_rotations) {
         refuse_own_rotation(paths).map_err(|error| error.to_string())?;

@@ -17,7 +17,7 @@ use crate::operation::baseline::Baseline;
 use crate::operation::probe::Failed;
 use crate::os::failure_log::FailureLog;
 
-/// The key of the request's annotation. It is also set as a label, so that the controller need not watch all nodes.
+/// The key of the request's annotation. The key is also set as a label, so that the controller need not watch all nodes.
 pub const REQUEST: &str = "k0s.k0sproject.io/check-request";
 const ANSWER: &str = "k0s.k0sproject.io/check-answer";
 /// Time for a controller to begin the check.
@@ -29,7 +29,7 @@ const FAILURES_MAX: usize = 100;
 #[serde(default, rename_all = "camelCase")]
 pub struct Request {
     pub number: u32,
-    /// The id of the trial, by which the controller finds a Plan's baseline.
+    /// The id of the upgrade on trial. The controller uses it to find the baseline, the check's result from before the Plan.
     pub upgrade: String,
     pub baseline: Option<Baseline>,
     pub is_repeated: bool,
@@ -56,7 +56,7 @@ impl Request {
         if self.is_repeated { FURTHER_WITHIN } else { FIRST_WITHIN }
     }
 
-    /// Returns the failures that count, or `None` if no controller has answered.
+    /// Returns the failures that count against the new release, or `None` if no controller has answered.
     pub async fn ask(mut self, client: &Client, node: &str) -> kube::Result<Option<Vec<Failed>>> {
         self.number = rand::random();
         let nodes = Api::<Node>::all(client.clone());

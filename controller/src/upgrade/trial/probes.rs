@@ -1,4 +1,5 @@
-//! Runs `k0s check` for an upgrade, on a controller: once for the baseline, and then to judge a machine or the add-ons.
+//! Runs `k0s check` for an upgrade, on a controller. The first run, before the upgrade, gives the *baseline*. Later runs judge
+//! an upgraded machine or the add-ons.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,12 +29,13 @@ use crate::operation::rollout::SYSTEM;
 use crate::os::failure_log::FailureLog;
 use crate::plan::emulation::Served;
 
-/// The time limits of a first check, and of repeated checks, which a slow machine needs. Each node adds a second.
+/// The time limit of a first check, and the longer limit of repeated checks, for slow machines. Each node adds a second.
 pub const FIRST_WITHIN: Duration = Duration::from_secs(60);
 pub const FURTHER_WITHIN: Duration = Duration::from_secs(150);
-/// The most nodes on which a controller's trial runs test pods.
+/// The maximum number of nodes that run test pods when a controller's new release is judged.
 const NODES_MAX: usize = 5;
-/// One check covers at most this many nodes, because it holds them and their test pods in memory. More nodes get several checks.
+/// One check covers at most this many nodes, because it holds the nodes and their test pods in memory. A larger cluster is
+/// checked in several batches.
 const BATCH_NODES: usize = 100;
 /// Limits the stored failures, because a baseline must fit into a ConfigMap.
 const FAILURES_MAX: usize = 1000;
@@ -108,7 +110,8 @@ impl Prober {
         whole
     }
 
-    /// Checks these nodes, or all if the list is empty. If anything fails, runs a second, more patient check, whose result counts.
+    /// Checks these nodes, or all if the list is empty. If anything fails, runs a second check with a longer time limit, and
+    /// uses the result of that check.
     async fn baseline_of(&self, nodes: &[String], absent: &[String], limit: Duration) -> Baseline {
         let mut baseline = Baseline::default();
         for is_patient in [false, true] {
@@ -132,7 +135,7 @@ impl Prober {
         baseline
     }
 
-    /// The failures of one check that count against the new release.
+    /// Runs one check, and returns the failures that count against the new release.
     pub async fn judge(&self, scope: &Scope, baseline: Option<&Baseline>, limit: Duration) -> Vec<Failed> {
         let judged = self.try_to_judge(scope.clone(), baseline.cloned(), limit).await;
         let mut failed =
@@ -149,7 +152,7 @@ impl Prober {
         baseline: Option<Baseline>,
         limit: Duration,
     ) -> Result<Vec<Failed>, Failure> {
-        // No node is excused when a worker is judged, because the check pairs the worker with any ready node.
+        // A judged worker's failure counts whichever other node it involves, because the check pairs the worker with any ready node.
         let nodes = if matches!(scope, Scope::Worker(_)) { BTreeMap::new() } else { self.nodes().await? };
         let add_ons = self.add_ons().await?;
         let is_fit = |name: &String| match &baseline {
@@ -190,7 +193,7 @@ impl Prober {
         Ok(failed)
     }
 
-    /// Runs the check on its own thread, so that it still removes its objects if this future is dropped.
+    /// Runs the check on its own thread, so that the check still removes its test objects if this future is dropped.
     async fn check(
         &self,
         nodes: Vec<String>,
@@ -275,7 +278,7 @@ impl Prober {
     }
 }
 
-/// Appends only the new items, because every batch reports the controllers again.
+/// Appends only the items that `all` does not have yet, because the check of each batch of nodes reports the controllers again.
 fn add_new<T: PartialEq>(all: &mut Vec<T>, mut found: Vec<T>) {
     found.retain(|one| !all.contains(one));
     all.append(&mut found);

@@ -1,6 +1,7 @@
-//! Runs `k0s check` for the workers that ask for it, before and during their trials.
+//! Runs `k0s check` for the workers that ask for it, before and during the trial of a new release.
 //!
-//! This part runs under the lease of the worker profiles, because the profiles tell the workers whether a controller answers.
+//! This part runs on the controller that holds the Lease of the worker profiles, because the profiles tell the workers whether a
+//! controller answers such requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +42,8 @@ impl Part for NodeChecks {
         self.requests.read()
     }
 
-    /// The steps have no edition, so a node that keeps changing its request still gets only one check at a time.
+    /// The steps do not call `edition`, so a changed request does not cancel the running check. A node that keeps changing its
+    /// request therefore still gets only one check at a time.
     fn decide(requests: Self::Facts, decision: &mut Decision<Self::Step>) {
         for request in requests {
             decision.step(Subject::warning(SUBJECT).key(&request.0), request);

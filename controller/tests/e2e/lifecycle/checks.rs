@@ -1,4 +1,4 @@
-//! The conditions that must hold after every step of a walk.
+//! The conditions that must hold after every step of a walk (a sequence of operations on one cluster).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +20,7 @@ use crate::scheduled::saved;
 /// A state to which a later restore or undo can return.
 pub struct Checkpoint {
     pub archive: PathBuf,
-    /// The names of the writes that the archive must contain.
+    /// The names of the written objects that the backup archive must contain.
     pub acknowledged: Vec<String>,
     /// A ConfigMap and a Secret with this name existed at `revision`, and were then deleted.
     pub deleted: String,

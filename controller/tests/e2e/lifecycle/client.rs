@@ -26,7 +26,8 @@ pub struct Server {
 #[derive(Default)]
 pub struct Shared {
     pub servers: Mutex<Vec<Server>>,
-    /// The acknowledged names, in the order of their writes. Each object also has its name in `data.name`. The lock is held during a write.
+    /// The names of the objects whose writes were acknowledged, in order. Each object also has its name in `data.name`. The lock is held
+    /// during a write.
     pub acknowledged: tokio::sync::Mutex<Vec<String>>,
     is_over: AtomicBool,
 }
@@ -64,7 +65,7 @@ async fn write(shared: &Shared) {
     let mut client = None;
     for number in (0..).take_while(|_| !shared.is_over.load(Ordering::Relaxed)) {
         tokio::time::sleep(PAUSE).await;
-        // Switch to another controller after a failure, and also now and then without one.
+        // Switch to another controller after a failure, and also now and then without a failure.
         if client.is_none() || number % 7 == 0 {
             let servers = shared.servers.lock().unwrap().clone();
             client = connect(servers.get(number % servers.len().max(1))).await;

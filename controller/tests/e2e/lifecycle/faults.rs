@@ -83,7 +83,7 @@ impl Faults {
         has_failed.then_some(outcome)
     }
 
-    /// Guards against a test that injects nothing, for example because k0s was built without debug assertions.
+    /// Fails if no failure was injected at `step`, for example because k0s was built without debug assertions.
     fn assert_failed(&self, step: &str) {
         assert!(self.noted.iter().any(|name| name.contains(step)), "{step:?} is not among {:?}", self.noted);
     }

@@ -1,4 +1,4 @@
-//! Chooses the steps of the walks, using a model of the cluster. Nothing here does I/O.
+//! Chooses the steps of the walks (sequences of operations on one cluster), using a model of the cluster. Nothing here does I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -72,7 +72,7 @@ impl fmt::Display for Storage {
     }
 }
 
-/// The facts on which the documented preconditions of the operations depend.
+/// The state of the cluster, as far as the documented preconditions of the operations depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shape {
     pub storage: Storage,
@@ -179,7 +179,7 @@ fn worth(first: &Step, second: &Step) -> usize {
     [first, second].into_iter().filter(|step| step.refusal.is_none()).count()
 }
 
-/// Returns each ordered pair of operations, with its highest [`worth`] in any reachable shape of the cluster.
+/// Returns each ordered pair of operations, with its highest [`worth`] in any state that the cluster can reach.
 fn pairs() -> BTreeMap<Pair, usize> {
     let mut pairs = BTreeMap::new();
     let mut seen = BTreeSet::from([START]);
@@ -196,8 +196,8 @@ fn pairs() -> BTreeMap<Pair, usize> {
     pairs
 }
 
-/// Returns walks that together contain every ordered pair of operations. A refused step counts for a pair only if no shape of the cluster
-/// lets more of that pair run. The walks do not depend on the seed, so they can run on different days.
+/// Returns walks that together contain every ordered pair of operations. A pair with a refused step counts as covered only if no
+/// state of the cluster would let more of its steps run. The walks do not depend on the seed, so they can run on different days.
 pub fn covering() -> Vec<Vec<Step>> {
     let mut missing = pairs();
     let mut walks = Vec::new();
@@ -218,7 +218,7 @@ fn covers(first: &Step, second: &Step, pair: Pair, best: usize) -> bool {
     pair == (first.operation, second.operation) && worth(first, second) == best
 }
 
-/// Returns the shortest sequence of steps after `last` that ends with a missing pair.
+/// Returns the shortest sequence of steps after `last` that ends with a pair of operations that is not covered yet.
 fn way_to_a_pair(last: Option<Step>, missing: &BTreeMap<Pair, usize>) -> Vec<Step> {
     let missing_after = |operation| missing.keys().filter(|pair| pair.0 == operation).count();
     let mut seen = BTreeSet::new();
@@ -227,7 +227,7 @@ fn way_to_a_pair(last: Option<Step>, missing: &BTreeMap<Pair, usize>) -> Vec<Ste
         let way: Vec<Step> = ways.pop_front().expect("every shape can be reached from every other");
         let previous = way.last().copied().or(last);
         let mut steps = previous.map_or(START, |previous| previous.after).steps();
-        // Prefer operations that begin many missing pairs, so that the walk rarely reaches one whose pairs are all covered.
+        // Prefer operations that begin many uncovered pairs, so that the walk rarely reaches an operation whose pairs are all covered.
         steps.sort_by_key(|step| std::cmp::Reverse(missing_after(step.operation)));
         for step in steps {
             let longer = [&way[..], &[step]].concat();

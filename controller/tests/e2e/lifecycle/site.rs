@@ -1,4 +1,4 @@
-//! The machines of a walk, and the transcript of the commands that ran on them. A failed test prints the transcript.
+//! The machines of a test cluster, and the transcript of the commands that ran on them. A failed test prints the transcript.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,7 +93,7 @@ impl Site {
         self.note(format!("{}$ {}", host_name(machine), shlex::try_join(words.iter().copied()).unwrap()));
     }
 
-    /// A number that no other file or object of this walk has.
+    /// Returns a new number, for a unique name of a file or an object.
     pub fn next_number(&mut self) -> usize {
         self.names += 1;
         self.names

@@ -21,7 +21,7 @@ use crate::{releases, rotation};
 
 const GATE: &str = include_str!("../../../../docs/reference/operations.md");
 
-/// The error is the refusal of the operation's first command. Any later command must succeed.
+/// The error is the message with which the operation's first command was refused. Any later command must succeed.
 type Outcome = Result<(), String>;
 
 pub fn take(site: &mut Site, step: &Step, earlier: &Checkpoint) -> Checkpoint {
@@ -78,7 +78,7 @@ fn attempt(site: &mut Site, step: &Step, earlier: &Checkpoint) -> Outcome {
         Operation::Leave => return leave(site, step),
         Operation::Upgrade => return upgrade(site),
         Operation::RollBack => return roll_back(site),
-        // A refused move keeps the storage, so `step.after` does not name its target.
+        // A refused move does not change the storage, so `step.after` does not name the storage to which the move should have led.
         Operation::Move if step.refusal.is_some() => {
             return move_to(site, step.before.storage, Storage::Postgres);
         }
@@ -166,7 +166,8 @@ fn upgrade(site: &mut Site) -> Outcome {
     Ok(())
 }
 
-/// A machine that has joined since the upgrade keeps its release. After a move, a machine must restart before it can roll back.
+/// Rolls the machines back, except those that have joined since the upgrade. After a move to another storage, a machine must restart
+/// before it can roll back.
 fn roll_back(site: &mut Site) -> Outcome {
     for number in site.all() {
         if number != 1 && site.machines[&number].previous.is_none() {
@@ -207,7 +208,8 @@ fn drop_old_keys(site: &mut Site) {
     site.is_rotating = false;
 }
 
-/// Returns the arguments of a move to `storage`, and `spec.storage` after it. `options` are passed to a new database server.
+/// Returns the arguments of a move to `storage`, and the value of `spec.storage` after the move. `options` are passed to a new
+/// database server.
 pub fn target(site: &mut Site, storage: Storage, options: &str) -> (Vec<String>, serde_json::Value) {
     let mut arguments = vec!["datastore".to_owned(), "move".to_owned(), format!("--to={storage}")];
     let mut section = json!({"type": storage.to_string()});
@@ -238,7 +240,8 @@ pub fn follow_the_move(site: &mut Site, from: Storage, section: serde_json::Valu
     }
 }
 
-/// Cancels a move as soon as it has reached a random stage. If the cancellation comes after the switch, moves the cluster back.
+/// Cancels a move as soon as it has reached a random stage. If the cluster has already switched to the new storage by then, moves
+/// the cluster back.
 fn cancel_a_move(site: &mut Site, storage: Storage) -> Outcome {
     let controller = site.any_controller();
     let stage = *["checking all controllers", "filling the new store", "comparing the stores"]
@@ -300,13 +303,13 @@ fn restore(site: &mut Site, controller: usize, earlier: &Checkpoint) {
         give_token(site, machine, &token);
         site.start(machine);
     }
-    // The archive may be from the middle of a rotation.
+    // The archive may have been taken in the middle of a rotation.
     let phase =
         until("the status of the rotation", || rotation::status(site.node(controller)).get("phase").cloned());
     site.is_rotating = phase == "Waiting";
 }
 
-/// The second undo covers the namespace in which k0s keeps its own records.
+/// Undoes the changes in two namespaces: `default`, and `kube-system`, where k0s keeps its own records.
 fn undo(site: &mut Site, controller: usize, earlier: &Checkpoint) {
     for namespace in ["default", "kube-system"] {
         site.k0s(

@@ -1,4 +1,4 @@
-//! Plans upgrade three controllers and two workers without a registry, while a client writes and a web server answers.
+//! Plans upgrade three controllers and two workers without a registry, while a client writes and a web server in the cluster answers.
 
 use std::fs;
 use std::io::Read;
@@ -74,7 +74,7 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Returns the path in a variable that `make test-long PART=plan` sets, or `None` if the test cannot run.
+/// Returns the path in an environment variable that `make test-long PART=plan` sets, or `None` if the test cannot run.
 fn given(variable: &str) -> Option<PathBuf> {
     let (path, test) = (std::env::var_os(variable), std::thread::current().name()?.to_owned());
     let is_possible = requirement::is_met(path.is_some(), variable, &test) && host::is_possible(&test);

@@ -27,7 +27,8 @@ struct Breakage {
     /// The worker's k0s is restarted after the repair, if this is set.
     #[serde(default)]
     restarts: bool,
-    /// Regular expressions. `check` must match a failed probe (`PROBE SUBJECT: CAUSE`), and `status` the status of either machine.
+    /// Regular expressions. `check` must match a failed probe of `k0s check` (`PROBE SUBJECT: CAUSE`). `status` must match the output of
+    /// `k0s status` on either machine.
     check: String,
     status: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Three controllers back up to a real S3 server, through an outage of the bucket, the loss of the uploader and a rotation of the keys.
+//! Three controllers back up to a real S3 server. Meanwhile the bucket has an outage, the uploading controller is lost, and the keys
+//! are rotated.
 
 use std::collections::BTreeMap;
 use std::fs;

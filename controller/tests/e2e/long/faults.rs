@@ -1,4 +1,5 @@
-//! Each step of a move, a rotation, an upgrade and a restore fails in turn. `xtask/test/long-parts.sh` lists each module as a part.
+//! Makes each step of a move to another storage, a rotation, an upgrade and a restore fail in turn.
+//! `xtask/test/long-parts.sh` lists each module as a part of `make test-long`.
 
 /// Defines a module with two tests: in one the process is killed at each step, and in the other each step returns an error.
 macro_rules! at_every_step {

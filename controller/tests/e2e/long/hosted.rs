@@ -17,7 +17,7 @@ use testkit::wait::until;
 use crate::programs::field;
 
 const NAME: &str = "api.tenant.test";
-/// The machine that runs etcd and the ingress. Each of the other machines is one incarnation of the pod.
+/// The machine that runs etcd and the ingress. Each of the other machines stands for one start of the control plane's pod.
 const MANAGEMENT: usize = 1;
 const CAPABILITIES: &str = "-all,+chown,+dac_override,+fowner,+fsetid,+kill,+setgid,+setuid,+setpcap,+net_bind_service,+net_raw,+sys_chroot,+mknod,+audit_write,+setfcap";
 const KEYS: &str = "

@@ -74,7 +74,9 @@ fn addresses_move_between_keepalived_and_k0s_by_multicast_and_unicast() {
     ours.signal("STOP");
     are_held_by(2);
     ours.signal("CONT");
-    until("k0s to notice", || (ours.log().matches("releases the virtual address").count() == 3).then_some(()));
+    until("k0s to notice", || {
+        (ours.log().matches("releases the virtual address").count() == 3).then_some(())
+    });
     are_held_by(2);
     theirs.stop();
 }

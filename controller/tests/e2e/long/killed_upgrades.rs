@@ -18,7 +18,8 @@ fn a_plan_outlasts_kills_of_its_leader_and_of_machines_on_trial() {
     });
     let new = releases::next(site.machines[0].dir());
     apply_plan(&site.machines[0], "killed", json!([releases::update(&new)]));
-    // Kill the leader while it downloads the binary, the next controller during its backup, and the others during their trials.
+    // Kill the leader while it downloads the binary, the next controller during its backup, and the other machines while they run the new
+    // release on trial.
     for (machine, line) in site.machines.iter_mut().zip([
         "for the Plan killed",
         "Backup step",

@@ -1,4 +1,4 @@
-//! Walks that together contain every ordered pair of operations. Each is a part of `make test-long`.
+//! Walks (sequences of operations) that together contain every ordered pair of operations. Each walk is a part of `make test-long`.
 
 use testkit::effort;
 

@@ -1,4 +1,4 @@
-//! Moves of a cluster with pods, and moves in which controllers, stores and the command are killed.
+//! Moves a cluster with pods to another storage. Also kills controllers, stores and the command during such moves.
 
 use std::time::Duration;
 use std::{fs, thread};
@@ -69,7 +69,7 @@ fn pods_outlast_moves_and_kills_at_random_points() {
     for kill in 0..KILLS {
         let is_raft = machines[0].wait_until_ready().contains("Datastore: raft");
         let target = if is_raft { &postgres } else { RAFT };
-        // The move from etcd can succeed only once, so the first kills take the moments in order, from the earliest.
+        // The move from etcd can succeed only once, so the first kills use the kill points in order, beginning with the earliest.
         let moment = MOMENTS[if kill < MOMENTS.len() { kill } else { random.random_range(0..MOMENTS.len()) }];
         interrupt(&mut machines, &database, target, moment, &mut random);
         history.more_writes();

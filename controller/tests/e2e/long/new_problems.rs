@@ -1,4 +1,5 @@
-//! A problem fails a trial only if the previous release could detect it. The check of `+k0s.101` ignores failed backups.
+//! A problem makes the trial of a new release fail only if the previous release was able to detect that problem.
+//! The `k0s check` of `+k0s.101` ignores failed backups.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -43,7 +44,7 @@ fn failed_backups_fail_the_check_but_not_an_upgrade_from_the_last_release() {
 
     upgrade(first, &k0s());
     assert!(machines_without_backups(first, "failed").contains(&json!("controller-1")));
-    // The previous release decides the trials of workers with the same code as its `k0s check`, so that check must only warn.
+    // The previous release judges upgraded workers with the same code as its `k0s check`, so that check must only warn.
     until("the last release to read the problem", || {
         machines_without_backups(second, "warning").contains(&json!("controller-1")).then_some(())
     });

@@ -1,4 +1,5 @@
-//! Nodes whose Kubernetes programs are separate executables, unlike our combined one. `xtask/test/long-parts.sh` sets their directories.
+//! Tests nodes whose Kubernetes programs are separate executables, not our combined executable.
+//! `xtask/test/long-parts.sh` sets the directories of those programs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -81,7 +82,7 @@ fn a_node_runs_on_the_programs_of_an_earlier_release_that_others_have_built() {
     if !host::is_possible("a_node_runs_on_the_programs_of_an_earlier_release_that_others_have_built") {
         return;
     }
-    // Our bundle has a newer kube-proxy, and there is no registry.
+    // Our image bundle has a newer kube-proxy than this Kubernetes needs, and there is no registry to pull the right one from.
     let cluster = node(&given("K0S_TEST_OFFICIAL"));
     assert!(cluster.k0s(&["status"]).contains("because not all nodes have kube-proxy"));
     scheduled::saved(&cluster, "saved");

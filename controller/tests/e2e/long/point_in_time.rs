@@ -16,7 +16,7 @@ use crate::scheduled::{config_maps, saved};
 
 const ROUNDS: usize = 5;
 const CHANGES_OF_ROUND: usize = 6;
-/// This is longer than the time for which the recorder collects changes, so a kill can hit the recorder at any step.
+/// The continuous backup collects changes for less than this time before it saves them, so a kill can hit any of its steps.
 const KILL_WITHIN_MILLISECONDS: u64 = 3_500;
 const RESTORES: usize = 5;
 
@@ -76,7 +76,8 @@ fn restores_give_the_recorded_states(mut cluster: Cluster) {
         run(&mut restored.command(&["restore", target.to_str().unwrap(), &at, "--config-out=/dev/null"]));
         restored.start();
         restored.wait_until_up();
-        // A change is stamped with the time at which the recorder received it. If a kill came first, that time is after the restart.
+        // A change is stamped with the time at which the continuous backup received it. If the controller was killed before that, the stamp
+        // is a time after the restart.
         let first = steps.iter().rposition(|step| step.saved_by.is_some_and(|saved| saved <= time)).unwrap();
         let last = steps.iter().rposition(|step| step.began <= time).unwrap();
         let found = config_maps(&restored);

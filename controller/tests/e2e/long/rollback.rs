@@ -1,4 +1,5 @@
-//! Rolls back by a restore, as the manual describes: this release restores the backup of an upgrade, and the previous release runs on it.
+//! Rolls back by a restore, as the manual describes. This release restores the backup that was taken before an upgrade, and the
+//! previous release then runs on the restored data.
 
 use std::fs;
 use std::path::PathBuf;

@@ -188,7 +188,7 @@ fn undo_restores_crds_owners_volumes_and_the_largest_objects() {
     cluster.k0s(&["history", "undo", "crd/widgets.example.com", &at]);
     assert!(get("widget/large")["spec"] == expected[0]);
 
-    // The undo begins while the namespace is still being deleted, and the stored version is no longer served.
+    // The undo begins while the namespace is still being deleted, and the CRD no longer serves the API version of the saved objects.
     apply(&cluster, &definition(&["v2"]).to_string());
     cluster.kubectl(&["delete", "namespace/shop", "--wait=false"]);
     let error =
@@ -211,7 +211,7 @@ fn undo_restores_crds_owners_volumes_and_the_largest_objects() {
     apply(&cluster, &cluster.k0s(&["history", "show", "widget/odd", &at]));
     assert!(!cluster.command(&["history", "undo", "pvc/lost", &at]).output().unwrap().status.success());
 
-    // A drill must call no webhook. The cluster is stopped first, so any connection would come from the drill.
+    // `k0s backup drill` must call no webhook. The cluster is stopped first, so any connection would come from the drill.
     let webhook = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut converted = definition(&["v1", "v2"]);
     let client = json!({"url": format!("https://{}", webhook.local_addr().unwrap())});

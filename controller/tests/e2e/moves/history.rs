@@ -1,4 +1,4 @@
-//! Clients that write and watch through every controller during a move, and the check of what they have seen.
+//! Clients that write and watch through every controller during a move to another storage, and a check of what the clients have seen.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Three controllers roll a move back, and return to the data from before it.
+//! Three controllers roll back a move to another storage, and return to the data from before the move.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ use crate::refusals::error_of;
 
 const ROLLBACK: &[&str] = &["datastore", "rollback"];
 
-/// The stores that the command opens may log warnings before its error.
+/// Runs a rollback that must fail, and returns its standard error. The stores that it opens may log warnings before the error.
 fn refusal(machine: &Cluster) -> String {
     let output = machine.command(ROLLBACK).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");

@@ -12,7 +12,7 @@ use testkit::wait::until;
 
 use super::history::stored;
 
-/// The members run without k0s at first. Then each is stopped in turn, and k0s starts on its data.
+/// The etcd members run without k0s at first. Then each member is stopped in turn, and k0s starts on that member's data.
 pub fn replaced_one_by_one(network: &Network, prepare: impl Fn(&mut Cluster)) -> Vec<Cluster> {
     let mut machines = Vec::from_iter(
         (1..=3).map(|number| Cluster::on_own_host(&format!("controller-{number}"), Some(network))),

@@ -28,7 +28,7 @@ const CHECK_ANSWER: &str = "k0s.k0sproject.io/check-answer";
 
 pub struct Workers {
     pub client: Client,
-    /// While this is false, no worker answers the signal of a Plan.
+    /// While this is false, no worker answers the upgrade request (signal) of a Plan.
     pub answers: watch::Sender<bool>,
     /// The steps that the workers have reached, such as `approved NAME`.
     reached: Mutex<BTreeSet<String>>,
@@ -151,7 +151,7 @@ impl Workers {
         Ok(())
     }
 
-    /// Takes the next step of an upgrade. The simulated trial always passes, regardless of the result of the controller's check.
+    /// Takes the next step of an upgrade. The simulated new release always passes its trial, whatever the controller's check finds.
     async fn obey(&self, node: Node) -> kube::Result<()> {
         self.reach("signalled", &node.name_any());
         self.answers.subscribe().wait_for(|answers| *answers).await.unwrap();
@@ -180,7 +180,7 @@ impl Workers {
         self.patch_node(&node.name_any(), metadata).await
     }
 
-    /// Each node that the ConfigMap lists reports that it has completed the rotation's current step.
+    /// Reports, for each node that the ConfigMap lists, that the node has completed the rotation's current step.
     async fn take_turn(&self, map: ConfigMap) -> kube::Result<()> {
         let data = map.data.unwrap_or_default();
         for node in data.get("nodes").into_iter().flat_map(|nodes| nodes.split_terminator(',')) {

@@ -37,19 +37,19 @@ pub struct LocalHistory {
 }
 
 enum Item {
-    /// The history begins here, or resumes here after a gap.
+    /// The history begins at this moment, or resumes at this moment after a gap.
     Beginning(Moment),
     Entry(Entry),
 }
 
-/// The keys that have changed after a point in the history, each with the value that it had at that point.
+/// The keys that have changed after a requested point in the history, each with the value that it had at that point.
 #[derive(Default)]
 struct Reversal {
-    /// The last recorded state up to the point. `None` if the history begins after the point.
+    /// The time and revision of the last recorded state up to the requested point. `None` if the history begins after that point.
     reached: Option<Moment>,
     values: BTreeMap<Name, Option<Bytes>>,
     keyrings: Vec<Bytes>,
-    /// The end of the last gap after the point.
+    /// The time at which the last gap in the history ends, if there is a gap after the requested point.
     gap_until: Option<Timestamp>,
 }
 
@@ -118,13 +118,13 @@ impl LocalHistory {
         Ok(kept)
     }
 
-    /// Visits everything in order, and returns the revision at which the history ends.
+    /// Visits all items of the history in order, and returns the revision at which the history ends.
     fn read(&self, mut visit: impl FnMut(Item) -> anyhow::Result<()>) -> anyhow::Result<i64> {
         let failed = || format!("cannot read {}", self.directory.display());
         let mut last = None;
         for (_, segment) in segments::list(&self.directory).with_context(failed)? {
             for frame in segments::frames(&segment).with_context(failed)? {
-                // Skip a damaged frame. The next frame then shows up as following a gap.
+                // Skip a damaged frame. It then appears as a gap before the next frame.
                 let Ok(entries) = frame.entries() else { continue };
                 if frame.follows_gap || last != Some(frame.after) {
                     visit(Item::Beginning((time_of(frame.begun), frame.after)))?;
@@ -220,7 +220,7 @@ impl LocalHistory {
         }
         let seals = Seals::of(&self.pki_dir)?;
         for sealed in sealed {
-            // Skip a keyring that cannot be opened: only some Secrets are unreadable without its keys.
+            // Skip a keyring that cannot be opened. Without its keys, only some Secrets are unreadable.
             let Ok((keyring, _)) = seals.open(&sealed) else { continue };
             for key in keyring.keys {
                 if all.keys.iter().all(|known| known.name != key.name) {
@@ -231,7 +231,7 @@ impl LocalHistory {
         Ok(all)
     }
 
-    /// Returns `revision`, or the newest revision if the datastore has compacted `revision` while the recorder was stopped.
+    /// Returns `revision`. If the datastore has compacted `revision` while the recorder was stopped, returns the newest revision instead.
     async fn readable_from(&self, revision: i64) -> io::Result<i64> {
         let request =
             RangeRequest { key: KEYRING.into(), revision, count_only: true, ..RangeRequest::default() };
@@ -286,7 +286,8 @@ impl Reversal {
             Point::Revision(revision) => moment.1 <= revision,
         };
         match item {
-            // An included item makes all earlier items included too, even if the clock was set back between them.
+            // If an item is at or before the requested point, all earlier items count as before it too, even if the
+            // clock was set back between them.
             _ if is_included => *self = Reversal { reached: Some(moment), ..Reversal::default() },
             Item::Beginning((time, _)) => self.gap_until = Some(time),
             Item::Entry(Entry { key, previous, .. }) => {

@@ -24,27 +24,27 @@ use crate::os::blocking::blocking;
 use crate::os::failure_log::FailureLog;
 
 const WRITE_AFTER: Duration = Duration::from_millis(250);
-/// The delay for revisions that change no recorded key. After a restart, the recorder must still find the last written revision
-/// in the datastore, which keeps five minutes of changes.
+/// The delay before writing revisions that change no recorded key. It must be short enough that a restarted recorder still finds
+/// the last written revision in the datastore, which keeps five minutes of changes.
 const WRITE_QUIET_AFTER: Duration = Duration::from_mins(2);
 /// Pending entries are written immediately when they reach this size.
 const PENDING_BYTES_MAX: usize = 1 << 20;
 const MAKE_ROOM_EVERY: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// A write that takes longer is reported as overdue.
+/// A write to the disk is reported as overdue if it takes longer than this.
 const WRITE_WITHIN: Duration = Duration::from_secs(120);
 
 enum Fault {
     Disk(io::Error),
-    /// Only logged, because `k0s status` already shows problems of the datastore.
+    /// This error is only logged, because `k0s status` already shows problems of the datastore.
     Datastore(io::Error),
 }
 
 struct Recorder {
     datastore: Client,
-    /// `None` only while a blocking task has it.
+    /// `None` only while a blocking task uses the writer.
     writer: Option<Writer>,
-    /// The next frame, without its entries.
+    /// The next frame to be written, without its entries.
     frame: Frame,
     entries: Vec<Entry>,
     pending_bytes: usize,
@@ -166,11 +166,11 @@ impl Recorder {
             let previous = event.prev_kv.take().map(|pair| pair.value);
             let Some(pair) = event.kv.as_ref().filter(|pair| is_kept(&pair.key)) else { continue };
             if previous.is_none() && pair.version != 1 {
-                // A compaction has just removed the previous value.
+                // A compaction has just removed the key's previous value, so the history has a gap here.
                 self.entries.truncate(kept_before);
                 return false;
             }
-            // Count the new value too: the entry keeps the whole watch reply in memory.
+            // Count the size of the new value too, because the entry keeps the whole watch reply in memory.
             self.pending_bytes +=
                 pair.key.len() + pair.value.len() + previous.as_ref().map_or(0, |value| value.len());
             self.entries.push(Entry {

@@ -1,4 +1,4 @@
-//! The files of the local history, and the rules that bound them. Blocks.
+//! The files of the local history, and the limits on their size and age. Blocks.
 //! `docs/internals/formats/local-history.md` has the format.
 //!
 //! Invariant: a process appends only to a file that it has created, so a torn frame is always the last of its file. Nothing is
@@ -20,8 +20,9 @@ const BYTES_MAX: u64 = 256 << 20;
 /// The history expires one file at a time. A new file is started when the current one reaches this age or size.
 const SEGMENT_FOR: Duration = Duration::from_mins(30);
 const SEGMENT_BYTES: u64 = 4 << 20;
-/// The history leaves a twentieth of the disk free for the datastore, within these bounds. The lower bound exceeds the 72 MiB
-/// that the datastore needs to accept writes by more than one file of the raft log, so the history is always deleted first.
+/// The history leaves a twentieth of the disk free for the datastore, within these bounds. The datastore needs 72 MiB to accept
+/// writes. The lower bound exceeds that by more than one file of the raft log, so the history is always deleted before the
+/// datastore runs out of space.
 const RESERVE_BYTES_MIN: u64 = 128 << 20;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const LEVEL: i32 = 1;
@@ -36,7 +37,7 @@ pub struct Frame {
     pub begun: i64,
     #[prost(int64, tag = "3")]
     pub last: i64,
-    /// Digest of the revision `last`. The recorder continues from there only if that revision is the same in the datastore.
+    /// Digest of the revision `last`. The recorder continues from `last` only if that revision has the same digest in the datastore.
     #[prost(string, tag = "4")]
     pub tail: String,
     /// True if the recorder could not continue from the previous frame.
@@ -144,7 +145,7 @@ impl Writer {
 
     pub fn append(&mut self, frame: &Frame) -> io::Result<()> {
         let has_room = |open: &Open| open.bytes < SEGMENT_BYTES && open.since.elapsed() < SEGMENT_FOR;
-        // After an error, the file stays closed.
+        // Take the file out of `self`, so that it is closed and not used again if the write fails.
         let mut open = self.open.take().filter(has_room).map_or_else(|| self.create(), Ok)?;
         let bytes = frame.encode_length_delimited_to_vec();
         open.file.write_all(&bytes)?;
@@ -188,9 +189,10 @@ impl Writer {
             freed += found.len();
         }
         match freed < missing_bytes {
-            true => {
-                Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full, so the local history was deleted"))
-            }
+            true => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "the disk is nearly full, so the local history was deleted",
+            )),
             false => Ok(()),
         }
     }

@@ -1,4 +1,4 @@
-//! Keeps an undo from turning back k0s's own records of machines, releases and keys. Pure.
+//! Keeps `k0s history undo` from reverting k0s's own records of machines, releases and keys. Pure.
 //!
 //! An undo changes only the store, and the machines and their files stay as they are.
 //! `docs/internals/going-back.md` lists every record.
@@ -30,10 +30,9 @@ const MACHINE_STATE: [&str; 3] =
     ["k0s.k0sproject.io/", "k0sproject.io/autopilot-", "autopilot.k0sproject.io/"];
 /// Annotation of a Node that a Plan has cordoned.
 const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
-const NEVER: &str =
-    "k0s keeps this object consistent with the machines, their releases and their keys, and an undo does not change those";
+const NEVER: &str = "k0s keeps this object consistent with the machines, their releases and their keys, and an undo does not change those";
 
-/// The part of an object's name that the user must give for an undo to restore the object.
+/// How much of an object's kind and name the user must specify before an undo restores the object.
 #[derive(Debug, PartialEq, Eq)]
 enum Needs {
     Nothing,
@@ -55,7 +54,7 @@ fn needs(object: &Name) -> Needs {
             Needs::Impossible
         }
         ("secrets", "kube-system") if name == "k0s-key-rotation" => Needs::Impossible,
-        // A join token is invalidated by deleting its Secret.
+        // A join token is invalidated by deleting its Secret, so restore that Secret only if the user names it.
         ("secrets", "kube-system") if name.starts_with("bootstrap-token-") => Needs::KindAndName,
         ("leases", "kube-node-lease") => Needs::Impossible,
         (resource, _) if OF_MACHINES.contains(&resource) => Needs::Kind,
@@ -102,7 +101,7 @@ pub fn protect(object: &Name, stored: &mut Value, live: &Value) {
     }
 }
 
-/// Gives the chosen fields below `place` the values that they have in `live`.
+/// Copies the chosen fields below the path `place` from `live` to `stored`.
 fn keep_live(stored: &mut Value, live: &Value, place: &str, is_chosen: impl Fn(&str) -> bool) {
     let chosen = |object: &Value| -> Vec<(String, Value)> {
         let fields = object.pointer(place).and_then(Value::as_object).into_iter().flatten();

@@ -25,7 +25,7 @@ pub fn went_with_its_claim(object: &Value) -> bool {
 
 /// Prevents the loss of data when `stored` replaces a `live` volume or claim: it edits `stored`, or fails with the reason.
 pub fn protect(name: &Name, stored: &mut Value, live: &Value) -> Result<(), String> {
-    // With its old policy, a released volume would be deleted at once.
+    // Keep the live reclaim policy. With its old policy, a released volume would be deleted at once.
     if name.resource == VOLUMES && live["spec"][POLICY] == "Retain" {
         stored["spec"][POLICY] = "Retain".into();
     }
@@ -49,7 +49,7 @@ fn is_free_for(volume: &Value, claim: &Value) -> bool {
             || ["namespace", "name"].iter().all(|field| holder[field] == claim["metadata"][field]))
 }
 
-/// Makes each missing claim whose volume is lost request a new volume, and returns these claims.
+/// Finds the missing claims whose volume is lost, and changes them to request a new volume. Returns these claims.
 pub async fn drop_lost(client: &Client, steps: &mut [Step]) -> kube::Result<Vec<(Name, String)>> {
     let coming: Vec<_> =
         steps.iter().map(|step| step.name.clone()).filter(|name| name.resource == VOLUMES).collect();

@@ -44,7 +44,8 @@ impl From<kube::Error> for Refusal {
         let is_final =
             matches!(&error, kube::Error::Api(status) if [400, 403, 413, 422].contains(&status.code));
         let reason = api::reason(&error);
-        // These errors are temporary: kube-controller-manager soon gives a new namespace its account, and a new quota its status.
+        // These errors are temporary: kube-controller-manager soon creates the ServiceAccount of a new namespace, and
+        // the status of a new quota.
         let is_early = ["error looking up service account", "status unknown for quota"]
             .iter()
             .any(|sign| reason.contains(sign));
@@ -76,7 +77,7 @@ pub async fn is_going(served: &Served, name: &Name) -> bool {
     served.get(&kind.resource, name).await.ok().flatten().is_some_and(|live| is_deleted(&live))
 }
 
-/// `None` if the kind is not served.
+/// Returns the live object together with the stored object, or `None` if the server does not serve their kind.
 async fn pair(served: &Served, name: &Name, stored: &Value) -> Result<Option<Pair>, Refusal> {
     let (Some(kind), mut stored) = (served.kind(&name.resource).await?, stored.clone()) else {
         return Ok(None);
@@ -90,7 +91,7 @@ async fn pair(served: &Served, name: &Name, stored: &Value) -> Result<Option<Pai
         .iter()
         .filter(|(resource, field)| *resource == name.resource && !lasting["spec"][field].is_null())
     {
-        // Skip headless Services: one that was headless must not seem restored when it has an address now.
+        // Skip headless Services. If a Service was headless and has an address now, it must not appear to be restored already.
         if stored["spec"]["clusterIP"] != "None" && lasting["spec"]["clusterIP"] != "None" {
             stored["spec"][field] = lasting["spec"][field].clone();
         }
@@ -154,8 +155,8 @@ pub async fn put(
             create(&objects, &parameters, object, name).await?
         }
     };
-    // Restore the field managers, or the next server-side apply, such as Helm's, conflicts with k0s. This needs a second
-    // request, because a write that changes fields cannot also set their managers.
+    // Restore the field managers. Otherwise the next server-side apply, such as Helm's, would conflict with k0s as the manager. This
+    // needs a second request, because a write that changes fields cannot also set their managers.
     if let Some(managers) = stored["metadata"].get("managedFields") {
         api::merge(&objects, &name.name, json!({"metadata": {"managedFields": managers}})).await?;
     }
@@ -191,7 +192,7 @@ async fn create(
     }
 }
 
-/// Copies the fields that `live` has and its `clean` form lacks.
+/// Copies into `object` the fields that the API server has set. These are the fields of `live` that are missing in `clean`.
 fn keep_servers_fields(object: &mut Value, live: &Value, clean: &Value) {
     for (field, value) in
         live.as_object().into_iter().flatten().filter(|(field, value)| clean.get(field) != Some(value))
@@ -205,8 +206,8 @@ fn keep_servers_fields(object: &mut Value, live: &Value, clean: &Value) {
     }
 }
 
-/// Links an object that has no owners to those of its old owners that exist now. It uses their present uids, because with the old
-/// uids the garbage collector would delete the object.
+/// Restores the owner references of an object that has none, for those of its old owners that exist now. It uses the owners'
+/// present uids, because with the old uids the garbage collector would delete the object.
 pub async fn link_owners(
     served: &Served,
     client: &Client,

@@ -26,7 +26,7 @@ const OF_THE_CLUSTER: [&str; 18] = [
 ];
 const IN_NAMESPACES: [&str; 4] =
     ["NetworkPolicy", "NetworkSet", "StagedKubernetesNetworkPolicy", "StagedNetworkPolicy"];
-/// The kind whose status Calico writes through the subresource.
+/// The kind whose status Calico writes through the `status` subresource.
 const WITH_STATUS: &str = "KubeControllersConfiguration";
 
 pub fn definitions() -> Vec<Value> {

@@ -9,7 +9,8 @@ use crate::config::GoDuration;
 /// A set of settings, each in the form `path=value`.
 pub type Settings = BTreeSet<String>;
 
-/// Settings that contain one of these strings are ignored, because only one side writes them, or each writes them differently.
+/// Settings that contain one of these strings are ignored, because only upstream k0s or only this k0s writes them, or because
+/// the two write them differently.
 const NOT_COMPARED: [&str; 19] = [
     // The settings in this variable also appear in other variables.
     "/env/CNI_NETWORK_CONFIG=",
@@ -24,7 +25,7 @@ const NOT_COMPARED: [&str; 19] = [
     "konnectivity-agent/flags=--v=2",
     "nodeSelector/kubernetes.io/os=linux",
     "tolerations/key=CriticalAddonsOnly",
-    // Upstream k0s 1.35 names only the first range, and leaves out the default address.
+    // Upstream k0s 1.35 names only the first service range, and leaves out the default `healthzBindAddress`.
     "kube-router/flags=--service-cluster-ip-range=",
     "config.conf/healthzBindAddress=0.0.0.0:10256",
     "cni-conf.json/k0sChecksum=",

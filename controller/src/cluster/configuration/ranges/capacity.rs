@@ -1,4 +1,4 @@
-//! Says when the range of pod addresses has no room for more nodes, or that of the services no room for more services. Pure.
+//! Reports when the pod range has no room for more nodes, or the service range has no room for more services. Pure.
 
 use std::net::IpAddr;
 
@@ -6,12 +6,14 @@ use worker::status::problems::Severity;
 
 use crate::config::Cidr;
 
-/// The share of a range, in percent, from which the status warns.
+/// The status warns once this percentage of a range is in use.
 const NEARLY_FULL: u128 = 90;
-/// A range for fewer nodes was chosen for a cluster of that size, so it gets no warning before a node is left without addresses.
+/// A pod range with room for fewer nodes than this was chosen for a small cluster. It is reported only when a node gets no
+/// addresses.
 const WARNED_NODES_MIN: u128 = 16;
 
-/// `nodes` has the name and the ranges of each node. The size of a node's range is taken from them, so any mask setting counts.
+/// Checks the pod ranges. `nodes` has the name and the ranges of each node. The size of a node's range is taken from these
+/// ranges, so it does not matter how the mask size was configured.
 pub fn of_pods(configured: &[Cidr], nodes: &[(String, Vec<String>)]) -> Option<(Severity, String)> {
     let waiting = nodes.iter().find(|(_, ranges)| ranges.is_empty()).map(|(name, _)| name);
     configured.iter().find_map(|range| {

@@ -1,8 +1,8 @@
 //! containerd's `hosts.toml` for one registry, with the CAs that it names. Pure.
 //!
-//! A login is a header, which containerd sends to that host and to the token server that the host names. containerd would
-//! then never use a pod's `imagePullSecrets` unless the registry answered 401. So a registry with a login is listed twice: containerd
-//! first tries it without the header, with the pod's login if the pod has one, and then with the header.
+//! A login is written as an HTTP header, which containerd sends to the registry and to the registry's token server. With that
+//! header, containerd would use a pod's `imagePullSecrets` only if the registry answered 401. So a registry with a login is listed
+//! twice: containerd first tries it without the header, with the pod's login if the pod has one, and then with the header.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use sha2::{Digest, Sha256};
 use crate::config::registries::{ANY, Registry, host_of};
 use crate::kubernetes::reconcile::Failure;
 
-/// The directory with the CAs of all registries, each stored once. No host has this name. It sorts before all hosts, so a node
-/// writes a CA before the files that name it.
+/// The directory with the CAs of all registries, each stored once. Its name is not a valid host name. It sorts before all host
+/// names, so a node writes a CA before the files that refer to that CA.
 pub const CAS: &str = "+cas";
 
 /// File contents by file name.

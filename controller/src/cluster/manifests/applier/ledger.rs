@@ -1,6 +1,6 @@
-//! The objects that each stack has in its manifests, and the objects in the cluster that carry a stack's label.
+//! The ledger: the objects that each stack has in its manifests, and the objects in the cluster that carry a stack's label.
 //!
-//! Pure. The applier uses this ledger to decide which objects may be deleted.
+//! Pure. The applier uses the ledger to decide which objects may be deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -89,7 +89,7 @@ impl Ledger {
         self.version += u64::from(last.is_none_or(|(last, _)| last != stack));
     }
 
-    /// Notes that the object may carry the stack's label, unless its label is known.
+    /// Notes that the object may carry the stack's label. Does nothing if the object's label is already known.
     pub fn suspect(&mut self, id: &Id, stack: &str, resource: &ApiResource) {
         if !self.labelled.contains_key(id) {
             self.record(id, stack, resource);
@@ -114,7 +114,7 @@ impl Ledger {
         self.labelled.iter().any(|(id, (label, _))| label == stack && id.kind == kind && id.name == name)
     }
 
-    /// Objects with the stack's label that are not in its manifests, those in namespaces first.
+    /// Returns the objects that have the stack's label but are not in its manifests. Namespaced objects come first.
     pub fn leftovers(&self, stack: &str) -> Vec<(Id, ApiResource)> {
         let is_declared = |id: &Id| self.declared.get(stack).is_some_and(|declared| id.is_in(declared));
         let left = self.labelled.iter().filter(|(id, (label, _))| label == stack && !is_declared(id));
@@ -128,7 +128,7 @@ impl Ledger {
         self.declared.iter().filter(|(_, declared)| id.is_in(declared)).map(|(stack, _)| stack.as_str())
     }
 
-    /// Returns true for a namespace or a definition whose deletion would delete objects of a stack.
+    /// Returns true for a namespace or a CRD whose deletion would also delete objects of a stack.
     pub fn is_needed(&self, id: &Id, object: &Value) -> bool {
         let mut all = self.declared.values().flatten().chain(self.labelled.keys());
         if id.is_namespace() {

@@ -53,7 +53,7 @@ pub async fn object(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Wri
         }
     };
     match written {
-        // The error for a rejected patch may quote the whole Secret.
+        // Return the error from server-side apply, because the error for a rejected patch may quote the whole Secret.
         Err(_) if manifest.types.kind == "Secret" => return Err(refusal),
         // A value has the wrong type. Only the error from server-side apply names its path.
         Err(kube::Error::Api(status)) if status.code == 400 => return Err(refusal),
@@ -64,7 +64,8 @@ pub async fn object(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Wri
 }
 
 /// Returns true if server-side apply seems to have rejected unknown fields or duplicate keys, which are only warnings for other
-/// requests. That reply has code 500 and no reason. If another error has the same form, the fallback fails too, or is harmless.
+/// requests. That reply has code 500 and no reason. If another error has the same form, the fallback to a patch either fails too
+/// or is harmless.
 fn fits_no_schema(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 500 && status.reason.is_empty())
 }
@@ -99,7 +100,7 @@ async fn merge(api: &Api<DynamicObject>, name: &str, patch: Value) -> kube::Resu
     api.patch_metadata(name, &parameters, &Patch::Merge(patch)).await.map(drop)
 }
 
-/// A JSON merge patch that sets the fields of `wanted` and removes those that only `last` has.
+/// Returns a JSON merge patch that sets the fields of `wanted`, and removes the fields that only `last` has.
 fn merge_patch(last: &Value, wanted: &Value) -> Value {
     let (Value::Object(last), Value::Object(wanted)) = (last, wanted) else { return wanted.clone() };
     let mut patch = wanted.clone();

@@ -21,7 +21,8 @@ use crate::cluster::leases;
 pub const MACHINE: &str = "k0s.k0sproject.io/machine";
 /// The kubelet's default lease duration. A machine that has not renewed its Lease for this long counts as silent.
 pub const NODE_LEASE: Duration = Duration::from_secs(40);
-/// Extra time for a machine that was seen running while another asked for its name, so that it keeps the name across a reboot.
+/// Extra time for a machine that was seen running while another machine asked for its name. With this time, the running machine
+/// keeps the name across a reboot.
 const REBOOT: Duration = Duration::from_secs(60);
 const RENAME: &str = "give the new machine a host name of its own";
 
@@ -77,7 +78,8 @@ impl Claim {
 
     pub fn decide(&self, holder: &Holder, is_silent: bool, is_strict: bool) -> Result<(), Refusal> {
         let name = self.name.clone();
-        // A node may write the Lease of its name, and those of the controllers are in the same namespace.
+        // Refuse the names of the controllers' Leases. A node may write the Lease that has the node's name, and the controllers'
+        // Leases are in the same namespace.
         if [leases::LEADER, leases::BACKUP].contains(&name.as_str())
             || [leases::PREFIX, leases::WORKER_CONFIG].iter().any(|prefix| name.starts_with(prefix))
         {
@@ -95,7 +97,8 @@ impl Claim {
     }
 }
 
-/// Tracks how long this leader has seen no renewal of a node's Lease. The time in the Lease comes from another machine's clock.
+/// Tracks how long this leader has seen no renewal of a node's Lease. The renewal time in the Lease cannot be used for that,
+/// because it comes from another machine's clock.
 #[derive(Debug)]
 pub struct Silence {
     renewed: Option<Timestamp>,

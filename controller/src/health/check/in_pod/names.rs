@@ -1,7 +1,7 @@
 //! Resolves names in a client pod as an application does, with the pod's search list, and explains the findings.
 //!
-//! The controller asks for this in an environment variable, and the pod adds one line of JSON to its results. A node of an earlier
-//! release ignores the variable, and a controller of an earlier release does not set it.
+//! The controller requests this test through an environment variable, and the pod adds one line of JSON to its results. A node of
+//! an earlier release ignores the variable, and a controller of an earlier release does not set it.
 
 use futures::future::join4;
 use serde::{Deserialize, Serialize};
@@ -10,10 +10,10 @@ use worker::host::resolver::{Resolution, Resolver, WILDCARD_REMEDY};
 use crate::health::check::{Fault, Outcomes};
 use crate::operation::probe::Probe;
 
-/// Its value is the cluster's domain.
+/// The environment variable that requests this test. Its value is the cluster's domain.
 pub const VARIABLE: &str = "K0S_CHECK_CLUSTER_DOMAIN";
 const SHORT: &str = "kubernetes.default";
-/// RFC 2606 reserves this name for examples, and it has addresses.
+/// A name outside the cluster. RFC 2606 reserves it for examples, and it resolves to real addresses.
 const EXTERNAL: &str = "example.com";
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub async fn resolve(resolv_conf: &str, cluster_domain: &str) -> String {
 
 /// `exact` is the resolution of the API's service without the search list. Only the worst finding is returned.
 fn examine(exact: &Resolution, names: [(&str, Resolution); 3]) -> Option<Finding> {
-    // The other DNS probes report a cluster DNS that does not answer at all.
+    // If the cluster's DNS does not answer at all, return nothing, because the other DNS probes report that.
     let right = exact.addresses.first()?;
     let [(_, short), (_, full), (_, external)] = &names;
     let captured = names.iter().find_map(|(name, found)| {
@@ -60,10 +60,10 @@ fn examine(exact: &Resolution, names: [(&str, Resolution); 3]) -> Option<Finding
         .or(external.addresses.is_empty().then_some(Finding::ExternalNameUnknown))
 }
 
-/// Adds the finding in `line`, which a pod on `node` has written.
+/// Adds to `outcomes` the finding in `line`, a line of JSON that a client pod on `node` has written.
 pub fn judge(node: &str, line: &str, outcomes: &Outcomes) {
     let Ok(Some(finding)) = serde_json::from_str(line) else { return };
-    // A warning has a subject of its own, so that it does not hide that the cluster's names resolve.
+    // Give each warning a separate subject. Otherwise it would hide the result that the cluster's own names resolve.
     let warn = |cause: String| {
         let remedy = "in an air-gapped cluster this is expected; otherwise check the DNS servers in the node's /etc/resolv.conf, \
             and see `k0s kubectl -n kube-system logs -l k8s-app=kube-dns`";

@@ -1,4 +1,4 @@
-//! Names two nodes with the same address as the cause of the probes that fail between them, in place of a firewall.
+//! If two nodes have the same address, reports that as the cause of their failed probes, instead of blaming a firewall.
 
 use k8s_openapi::api::core::v1::Node;
 use serde::Deserialize;
@@ -19,7 +19,7 @@ pub fn explain(nodes: &[Value], outcomes: &Outcomes) {
         used.iter().flat_map(|(node, addresses)| addresses.iter().map(|address| (*node, address.as_str()))),
     );
     outcomes.explain(|probe, subject, fault| {
-        // The leader's annotation also names a twin that this check has not read.
+        // The other node with this address may be outside of this check. The leader's annotation on the Node still names it.
         let noted = |wanted: &str| {
             let node = nodes.iter().find(|node| name(node) == wanted)?;
             node["metadata"]["annotations"][shared_address::ANNOTATION].as_str()

@@ -1,4 +1,4 @@
-//! A move fails at each step, on the controller that leads it or on another one.
+//! Makes each step of a move to another storage fail, either on the controller that leads the move or on another controller.
 
 use std::collections::BTreeMap;
 

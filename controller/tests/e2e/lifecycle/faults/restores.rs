@@ -1,4 +1,4 @@
-//! A restore fails at each step, and so does the first start after it.
+//! Makes each step of a restore fail, and also each step of the first start after the restore.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::lifecycle::{checks, steps};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
     EmptyDirectory,
-    /// With `--replace`, over an existing cluster on this storage.
+    /// A restore with `--replace`, over an existing cluster on this storage.
     InPlace(Storage),
 }
 

@@ -1,4 +1,4 @@
-//! A rotation fails at each step. It resumes by itself after a failure, so a single rotation is enough to make every step fail.
+//! Makes each step of a key rotation fail. A rotation resumes by itself after a failure, so one rotation is enough for all steps.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! An upgrade fails at each step, by hand and by a Plan, and so does a rollback.
+//! Makes each step of an upgrade fail, both of a manual upgrade and of a Plan. Does the same for a rollback.
 
 use std::path::{Path, PathBuf};
 
@@ -27,7 +27,8 @@ pub fn fail_at_every_step_by_hand(kind: Kind) {
             follow_advice(&mut site, 1, outcome, &["upgrade --rollback"]);
             if runs(&mut site, [&old, &new]) == old {
                 assert!(outcome.is_err(), "the command has reported an upgrade that did not happen");
-                // If this attempt has left a trial behind, the next attempt would be refused. Follow the advice of that refusal.
+                // If this attempt has left the new release on trial, k0s would refuse the next attempt. Run the commands that this refusal
+                // recommends.
                 if let Err(refusal) = run(&mut site, 1, &[&upgrade[..], &["--dry-run"]].concat()) {
                     follow_advice(&mut site, 1, &Err(refusal), &[]);
                 }
@@ -90,7 +91,7 @@ fn end_of_plan(site: &mut Site, faults: &mut Faults) -> Value {
     status
 }
 
-/// Waits until the running release is the installed one, and returns the matching one of `binaries`.
+/// Waits until the installed k0s binary is also the running one. Returns the element of `binaries` that has this release.
 fn runs(site: &mut Site, binaries: [&PathBuf; 2]) -> PathBuf {
     until("the installed binary to run", || {
         wait_until_ready(site);
