@@ -4,13 +4,13 @@ use std::time::Duration;
 
 /// The etcd release whose behaviour this server offers and reports.
 pub const EMULATED_ETCD_VERSION: &str = "3.7.1";
-/// Reported in place of etcd's commit and of its Go release.
+/// The text that is reported where etcd reports its Git commit and its Go version.
 pub const NOT_GO: &str = concat!("none (kine-rs ", env!("CARGO_PKG_VERSION"), ")");
 /// etcd's default of `--max-request-bytes`.
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 /// etcd's default of `--max-txn-ops`.
 pub const MAX_TXN_OPS: usize = 128;
-/// etcd's time limit for a request. It bounds the wait for a leader, for a quorum's answer to a read, and for an unreachable
+/// etcd's time limit for a request. It limits the wait for a leader, for a quorum to confirm a read, and for an unreachable
 /// database.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// Shortest TTL of a lease, as in etcd: 1.5 default election timeouts, rounded up.
@@ -42,7 +42,7 @@ pub struct Feature {
 pub struct Limits {
     pub request_bytes_max: usize,
     pub txn_operations_max: usize,
-    /// Size of the database at which writes that grow it are refused and the NOSPACE alarm is raised; 0: no quota.
+    /// The database size at which the NOSPACE alarm is raised, and writes that would grow the database are refused. 0 means no quota.
     pub quota_bytes: u64,
 }
 
@@ -58,13 +58,13 @@ impl Limits {
         self.request_bytes_max + GRPC_OVERHEAD_BYTES
     }
 
-    /// The quota as etcd reports it: -1 for none.
+    /// The quota as etcd reports it, where -1 means no quota.
     pub fn quota_reported(&self) -> i64 {
         if self.quota_bytes == 0 { -1 } else { self.quota_bytes as i64 }
     }
 }
 
-/// Durations above which a request, or applying a command, is logged as slow. `None` turns that log off.
+/// The durations above which a request, or the application of a command, is logged as slow. `None` turns that log off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlowRequests {
     pub unary: Option<Duration>,
@@ -76,7 +76,7 @@ impl SlowRequests {
     pub const UNARY_DEFAULT: Duration = Duration::from_millis(300);
 }
 
-/// `3.7.1` -> `3.7.0`: etcd's cluster and storage versions name the minor release.
+/// Turns `3.7.1` into `3.7.0`, because etcd's cluster version and storage version name only the minor release.
 pub fn minor_release(version: &str) -> String {
     let mut parts = version.split('.');
     match (parts.next(), parts.next()) {

@@ -1,4 +1,5 @@
-//! The gRPC services. Each handler decodes a request, checks its limits, calls the store and encodes the reply. None keeps state.
+//! The gRPC services. Each handler decodes a request, checks its limits, calls the store and encodes the reply. Handlers keep no
+//! state.
 //!
 //! There is one file for each service, and `error` maps errors to etcd's texts and codes. Only the services that deal with
 //! members know about the raft backend.

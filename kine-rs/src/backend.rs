@@ -28,7 +28,7 @@ pub use raft::{
     received_bytes as raft_received_bytes,
 };
 pub(crate) use raft::{continuation::Past, continuation::continue_from, data_dir::unfinished_log};
-/// Types with which an embedding program describes a member.
+/// Types with which a program that embeds the datastore describes a raft member.
 pub use raftstore::identity::Identity as RaftIdentity;
 pub use raftstore::membership::Member as RaftMember;
 #[doc(hidden)]
@@ -95,13 +95,13 @@ pub struct Opened {
     pub reader: Arc<dyn RowReader>,
     pub state: State,
     pub identity: Identity,
-    /// Storage for images of the index. `None` if the backend keeps no images.
+    /// Storage for index images, the copies of the index that make a start faster. `None` if the backend keeps no images.
     pub images: Option<Images>,
     /// Orders linearizable reads. `None` if no other process appends to the store.
     pub reads: Option<Arc<dyn ReadOrder>>,
     /// Lease deadlines that several processes share. `None` if clients renew leases only through the process that expires them.
     pub deadlines: Option<Arc<dyn Deadlines>>,
-    /// `None`: the store is not replicated.
+    /// The raft group. `None` if the store is not replicated.
     pub group: Option<Group>,
     /// Metrics that only this backend has.
     pub metrics: Option<Registry>,
@@ -110,7 +110,7 @@ pub struct Opened {
 /// The raft group that replicates a store.
 pub struct Group {
     pub handle: raftstore::Handle,
-    /// This member's level, which says which kinds of records it knows (see `batch::LEVEL`).
+    /// This member's format level, which says which kinds of stored records it can read (see `batch::LEVEL`).
     pub level: u32,
     /// True while this member knows a leader.
     pub has_leader: watch::Receiver<bool>,
@@ -120,7 +120,7 @@ pub struct Group {
     pub ttl_min_seconds: i64,
     pub metrics: Arc<Members>,
     pub disk: crate::os::probe::DiskProbe,
-    /// Connections that non-members have made to the peer addresses. `None` once the receiver has been taken.
+    /// Receives the connections that non-members have made to the peer addresses. `None` once the receiver has been taken.
     pub strangers: Mutex<Option<mpsc::Receiver<raftstore::Socket>>>,
 }
 
@@ -130,7 +130,7 @@ impl Endpoint {
         Endpoint::Sqlite(sqlite::Options::of(path))
     }
 
-    /// Without fsync an acknowledged write can be lost: for tests only.
+    /// Turns fsync off. This is only for tests, because an acknowledged write can then be lost.
     pub fn without_fsync(self) -> Self {
         match self {
             Endpoint::Sqlite(options) => {
@@ -176,7 +176,8 @@ impl Endpoint {
     }
 }
 
-/// A new store that is not served yet. It takes rows in ascending order of their revisions, then records.
+/// A new store that does not serve clients yet. It takes rows in ascending order of their revisions, and then the other
+/// records, such as leases.
 pub enum Filler<'a, 'c> {
     Sqlite(&'a mut sqlite::Filler<'c>),
     RowFiles(&'a mut rowfiles::Receiver),

@@ -1,4 +1,4 @@
-//! The command line of the `kine` program: its flags and those of etcd, and its logs.
+//! The command line of the `kine` program: kine's flags, etcd's flags, and the program's log.
 
 pub mod flags;
 pub mod logs;

@@ -1,6 +1,6 @@
 //! Earlier public names and methods, kept for programs that use them.
 //!
-//! Each module below holds the earlier names of one public module, which re-exports them.
+//! Each module below holds the earlier names of one public module. That public module re-exports the names.
 
 use crate::api::Api;
 use crate::api::kv::checked_txn;
@@ -61,7 +61,7 @@ impl Api {
         self.check_size(request.get_ref())
     }
 
-    /// Bytes that this member may still store; `None`: it has no quota.
+    /// Bytes that this member may still store, or `None` if the member has no quota.
     pub fn room(&self) -> Option<u64> {
         let quota = self.limits.quota_bytes;
         (quota != 0).then(|| quota.saturating_sub(self.store.allocated()))

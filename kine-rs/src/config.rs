@@ -14,13 +14,13 @@ use std::time::Duration;
 
 /// Default budget of the value cache.
 pub const CACHE_BYTES: usize = 32 << 20;
-/// Memory budget for replies that are not small, from their evaluation until they are written.
+/// Memory budget for large replies, from their evaluation until they are written. Small replies are not counted.
 pub const REPLY_BYTES: usize = 64 << 20;
-/// Budget of encoded events that wait for clients.
+/// Memory budget for encoded watch events that wait to be sent to clients.
 pub const WATCH_BYTES: usize = 128 << 20;
-/// Memory budget for requests that are not small, while they are being received.
+/// Memory budget for large requests while they are being received. Small requests are not counted.
 pub const REQUEST_BYTES: usize = 64 << 20;
-/// Client connections served at once, over all listeners, WebSockets included.
+/// Most client connections that are served at once, over all listeners and including WebSockets.
 const CONNECTIONS_MAX: usize = 32 << 10;
 /// kine's default of `--listen-address`.
 const KINE_SOCKET: &str = "unix://kine.sock";
@@ -40,8 +40,8 @@ pub struct Config {
     /// Addresses that serve gRPC and all HTTP paths, with TLS if `tls` is set.
     pub listen: Vec<Listen>,
     pub tls: Option<Tls>,
-    /// More listeners, each with its own security and set of services. Two that differ only in `tls` become one listener
-    /// that accepts both.
+    /// More listeners, each with its own security and set of services. Two listeners that differ only in `tls` become one listener
+    /// that accepts connections with and without TLS.
     pub others: Vec<Listener>,
     /// Other processes may listen on the same TCP ports.
     pub reuse_port: bool,
@@ -53,7 +53,7 @@ pub struct Config {
     pub progress_interval: Duration,
     pub auth: auth::AuthOptions,
     pub auto_compaction: Option<AutoCompaction>,
-    /// Store how much time leases have left, so that a restart or a new leader doesn't give them their full time again.
+    /// Store the remaining time of leases, so that a restart or a new leader does not give the leases their full TTL again.
     pub lease_checkpoints: bool,
     /// Pause between two comparisons of the data of a raft group's members.
     pub comparison_interval: Duration,
@@ -112,7 +112,7 @@ pub struct Http {
     pub gateway: bool,
     /// Origins that CORS allows. `*` allows all.
     pub cors: Vec<String>,
-    /// Host names a client without TLS may use; `*`: all.
+    /// Host names that a client without TLS may use in its requests. `*` allows all names.
     pub host_whitelist: Vec<String>,
 }
 
@@ -124,20 +124,20 @@ pub struct Connections {
     /// `None`: never ping.
     pub ping_interval: Option<Duration>,
     pub ping_timeout: Duration,
-    /// The least time between two pings of a client with a request under way; `None`: pings are not counted.
+    /// The shortest allowed time between two pings of a client that has a request in flight. With `None`, pings are not counted.
     pub client_ping_interval_min: Option<Duration>,
     /// If true, pings are also counted on TLS listeners that serve both gRPC and HTTP.
     pub pings_counted_beside_http: bool,
-    /// Time within which a client must read part of a reply, or send all of a request, if that reply or request holds reserved
-    /// memory.
+    /// Time within which a client must read the next part of a reply, or send the whole of a request. It applies only to replies
+    /// and requests that have reserved memory from a budget.
     pub stall_max: Duration,
-    /// Most connections at the same time. The limit on open files can lower it.
+    /// Most connections at the same time. The limit on open files can lower this number.
     pub total_max: usize,
     /// Time for which a connection may be idle while new connections are refused because of `total_max`.
     pub idle_max: Duration,
 }
 
-/// Certificates of the client listeners; read again at a handshake when the files have changed.
+/// Certificates of the client listeners. If the files have changed, they are read again at the next handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tls {
     pub cert_file: PathBuf,
@@ -146,9 +146,9 @@ pub struct Tls {
     pub trusted_ca_file: Option<PathBuf>,
     /// Revoked certificates of clients, PEM or DER.
     pub client_crl_file: Option<PathBuf>,
-    /// A client's certificate must be valid for one of these names; empty: any.
+    /// A client's certificate must be valid for one of these names. An empty list allows any name.
     pub client_hostnames: Vec<String>,
-    /// A client's certificate must have one of these common names; empty: any.
+    /// A client's certificate must have one of these common names. An empty list allows any name.
     pub client_common_names: Vec<String>,
     pub version_min: TlsVersion,
     pub version_max: TlsVersion,
@@ -253,7 +253,7 @@ pub enum ParseError {
     Listen(String),
 }
 
-/// Parses kine's `--endpoint`. Never echoes what may hold a password.
+/// Parses kine's `--endpoint`. An error never repeats text that may contain a password.
 pub fn parse_endpoint(text: &str) -> Result<Endpoint, ParseError> {
     parse_endpoint_with(text, &SqlTls::default())
 }
@@ -286,7 +286,7 @@ fn without_login(text: &str) -> String {
     }
 }
 
-/// Reason why a driver of kine is not supported here.
+/// Returns the reason why the kine driver with this URL scheme is not supported here.
 fn reason_against(scheme: &str) -> Option<&'static str> {
     Some(match scheme {
         "litestream" => {
@@ -294,7 +294,9 @@ fn reason_against(scheme: &str) -> Option<&'static str> {
         }
         "nats" | "jetstream" => "this server cannot store its data in NATS",
         "t4" => "this server cannot store its data in S3",
-        "http" | "https" | "unix" | "unixs" => "the endpoint is already an etcd server, so connect the clients to it directly",
+        "http" | "https" | "unix" | "unixs" => {
+            "the endpoint is already an etcd server, so connect the clients to it directly"
+        }
         _ => return None,
     })
 }
@@ -363,7 +365,7 @@ mod tests {
         let dsn = "sqlite:///data/state.db?_journal_mode=WAL&_busy_timeout=30000&_synchronous=NORMAL&_txlock=immediate&_stmt_cache_size=20&cache=shared";
         assert_eq!(parse_endpoint(dsn), Ok(Endpoint::sqlite("/data/state.db")));
         assert_eq!(parse_endpoint("sqlite://rel.db"), Ok(Endpoint::sqlite("rel.db")));
-        // An earlier default of k0s has the typo `more` for `mode`.
+        // An earlier default endpoint of k0s has the typo `more` instead of `mode`.
         assert_eq!(parse_endpoint("sqlite:///x.db?more=rwc&_journal=WAL"), Ok(Endpoint::sqlite("/x.db")));
         assert_eq!(parse_endpoint("sqlite://file:///a%20b.db?mode=rwc"), Ok(Endpoint::sqlite("/a b.db")));
         assert_eq!(parse_endpoint("sqlite:///a%20b.db"), Ok(Endpoint::sqlite("/a%20b.db")));

@@ -1,4 +1,4 @@
-//! The datastore inside another program's process: its own threads, started and stopped by plain calls.
+//! The datastore inside another program's process. It has its own threads, and is started and stopped by ordinary function calls.
 
 use crate::config::{Config, SERVING_NICE};
 use crate::server::{App, Handle, StartError};
@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 #[doc(hidden)]
 pub use crate::os::unix_socket::bind as bind_socket;
 
-/// A running datastore. Dropping it without `stop` leaves it running until the process ends, and loses nothing.
+/// A running datastore. If this value is dropped without `stop`, the datastore runs until the process ends, and loses no data.
 pub struct Datastore {
     addresses: Vec<SocketAddr>,
     stop: oneshot::Sender<Duration>,
@@ -68,7 +68,7 @@ impl Datastore {
         self.thread.is_finished()
     }
 
-    /// Stops accepting, lets requests under way finish for at most `grace`, closes the database. Blocks.
+    /// Stops accepting connections, lets the requests in flight finish for at most `grace`, and closes the database. Blocks.
     pub fn stop(self, grace: Duration) {
         // An error means that the datastore has ended already.
         self.stop.send(grace).ok();
@@ -87,8 +87,8 @@ pub fn runtime() -> tokio::runtime::Runtime {
     runtime_with(SERVING_NICE)
 }
 
-/// Builds the runtime that serves requests, at the priority [`Config::serving_nice`]. Its blocking work is reading values from
-/// disk, for which a few threads are enough.
+/// Builds the runtime that serves requests, at the priority [`Config::serving_nice`]. The runtime has only a few blocking
+/// threads, because they only read values from disk.
 pub fn runtime_with(serving_nice: i32) -> tokio::runtime::Runtime {
     /// Threads for reads that go to the disk or take long. Further reads wait for a free thread.
     const BLOCKING_THREADS_MAX: usize = 8;
@@ -102,7 +102,7 @@ pub fn runtime_with(serving_nice: i32) -> tokio::runtime::Runtime {
         .build()
         .expect("a runtime can be built while the process starts");
     // Start the first blocking thread now. If the system later refuses a new thread, tokio queues the work for an existing
-    // thread, but it panics if there is none.
+    // thread, but tokio panics if no blocking thread exists.
     runtime.spawn_blocking(|| ());
     runtime
 }

@@ -2,7 +2,8 @@
 //!
 //! For a write, `api` checks the request and `store` queues a command. The driver evaluates the command (`apply`, `txn`, `mvcc`)
 //! and commits a whole batch. Then the new state is published, `watch` delivers the events, and the replies are sent. For a read,
-//! `api` answers from the published state. Each layer calls only the layers after it in this list, and gets changesets back.
+//! `api` answers from the published state. Each layer calls only the layers that are named after it here, and gets back the events
+//! of each revision (changesets).
 //!
 //! Entry points: `embed::Datastore` (inside another program), `server::App` (inside an async program), and the `kine` binary.
 

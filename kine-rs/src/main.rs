@@ -18,7 +18,7 @@ use tracing::Level;
 
 /// Time for requests in flight to finish after a stop signal, as in kine.
 const KINE_DRAIN: Duration = Duration::from_secs(2);
-/// The same grace period under the name `etcd`. A real etcd exits within a second and a half.
+/// Like `KINE_DRAIN`, when the program runs under the name `etcd`. A real etcd exits within a second and a half.
 const ETCD_DRAIN: Duration = Duration::from_secs(1);
 /// etcd's exit status for an invalid command line.
 const USAGE_STATUS: u8 = 2;
@@ -42,7 +42,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Makes all thresholds small. The first time a threshold is reached, its source location is appended to the file at `path`.
+/// For tests: makes all thresholds (sizes at which the code behaves differently) small. The first time a threshold is reached,
+/// its source location is appended to the file at `path`.
 #[cfg(debug_assertions)]
 fn shrink_thresholds(path: OsString) {
     use std::io::Write;
@@ -164,7 +165,7 @@ fn etcd(arguments: &[String]) -> ExitCode {
     }
 }
 
-/// Returns the `ETCD_*` environment variables. Only these must be valid UTF-8.
+/// Returns the `ETCD_*` environment variables. Other variables need not be valid UTF-8.
 fn variables() -> Result<Vec<(String, String)>, OsString> {
     let of_flags = std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_"));
     of_flags.map(|(name, value)| Ok((name.into_string()?, value.into_string()?))).collect()
@@ -252,14 +253,14 @@ fn serve_etcd(mut etcd: Etcd, values: &Values) -> anyhow::Result<SignalKind> {
     })
 }
 
-/// Locks pages as they are first used, so unused stacks take no memory.
+/// Locks memory pages as they are first used, so that unused stacks take no memory.
 fn lock_memory() -> std::io::Result<()> {
     use rustix::mm::{MlockAllFlags, mlockall};
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(Into::into)
 }
 
-/// Serves until a signal arrives, and returns that signal. `started` is called when the addresses are bound. The closure that it
-/// returns is called once the server is ready.
+/// Serves until a signal arrives, and returns that signal. `started` is called when the addresses are bound. It returns a
+/// closure, which is called once the server is ready.
 fn run<R: FnOnce()>(
     config: Config,
     drain: Duration,

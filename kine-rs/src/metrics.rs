@@ -108,12 +108,8 @@ impl Default for Metrics {
         for retriable in ["true", "false"] {
             insert_errors.with_label_values(&[retriable]);
         }
-        let compactions = counters(
-            &registry,
-            "kine_compact_total",
-            "Periodic compactions, by result",
-            &["result"],
-        );
+        let compactions =
+            counters(&registry, "kine_compact_total", "Periodic compactions, by result", &["result"]);
         Metrics {
             grpc: Grpc::new(&registry),
             requests: Requests::new(&registry),
@@ -179,7 +175,11 @@ impl Upkeep {
                 "Time to send a snapshot",
                 (0.01, 2.0, 17),
             ),
-            hash_seconds: histogram("etcd_mvcc_hash_duration_seconds", "Duration of Hash requests", (0.01, 2.0, 15)),
+            hash_seconds: histogram(
+                "etcd_mvcc_hash_duration_seconds",
+                "Duration of Hash requests",
+                (0.01, 2.0, 15),
+            ),
             hash_rev_seconds: histogram(
                 "etcd_mvcc_hash_rev_duration_seconds",
                 "Duration of HashKV requests",
@@ -206,7 +206,7 @@ impl std::fmt::Debug for Metrics {
 }
 
 impl Operations {
-    /// Counts the operations of a transaction, and the transaction itself if it had more than one.
+    /// Counts the operations of a transaction. The transaction itself is counted only if it had more than one operation.
     pub fn count_txn(&self, responses: &[ResponseOp]) {
         if self.count(responses) > 1 {
             self.txns.inc();

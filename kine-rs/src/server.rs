@@ -1,8 +1,8 @@
 //! The server. `App::bind` opens the store and binds the sockets of a `Config`. `App::serve` serves them until it is stopped.
 //!
 //! One listener speaks gRPC and HTTP: HTTP/2 requests with a gRPC content type go to the services, everything else to the
-//! plain endpoints. Every connection is a task in a `JoinSet`. A stop hands the leadership over, stops accepting, asks the
-//! connections to finish, and closes the store last.
+//! plain endpoints. Every connection is a task in a `JoinSet`. When the server stops, it transfers the raft leadership, stops
+//! accepting connections, asks the open connections to finish, and closes the store last.
 
 mod grpc;
 mod handle;
@@ -137,7 +137,8 @@ impl App {
         let slow = SlowLog { limits: config.slow_requests, remote: Arc::from("") };
         let api = Api { store, limits: config.limits, about, auth, slow, requests: requests::All::default() };
         let arrivals = Arrivals {
-            // A message that does not fit into the budget is refused. Waiting would hold the memory of the part already received.
+            // A message that does not fit into the budget is refused. If it waited instead, the part that was already received would
+            // occupy memory.
             share: Share::new(Budget::new(config.request_bytes, 0)),
             streams: Share::new(Budget::new(config.request_bytes, 0)),
             message_bytes_max: api.limits.message_bytes_max(),
@@ -242,7 +243,7 @@ impl App {
             });
         }
         stop.await;
-        // This member serves until another one leads, so clients of the other members notice nothing.
+        // This member keeps serving until another member is the leader, so clients of the other members notice nothing.
         if let Some(group) = api.store.group()
             && tokio::time::timeout(HAND_OVER_MAX, group.resign()).await.is_err()
         {
@@ -264,8 +265,9 @@ impl App {
     }
 }
 
-/// Waits until this member has every write that was acknowledged before it started, so that no client reads an older state than
-/// it has seen before. If no leader is found, the wait ends after `CATCH_UP_MAX`, because even stale data may help clients.
+/// Waits until this member has every write that was acknowledged before the member started, so that no client reads an older
+/// state than the client has seen before. If no leader is found, the wait ends after `CATCH_UP_MAX`, because even stale data may
+/// help clients.
 async fn catch_up(store: &Store, mut closed: watch::Receiver<bool>) {
     tokio::select! {
         read = tokio::time::timeout(CATCH_UP_MAX, store.read(Freshness::Linearizable)) => {

@@ -1,9 +1,9 @@
 //! Writes a snapshot of the whole store in etcd's file format, piece by piece, while the store keeps running.
 //!
-//! The snapshot is consistent: it comes from one view, whose rows a pin protects from compaction. It takes two passes (see
-//! `bbolt`), first over the lengths of all rows and then over the rows. The first pass holds only some of the lengths in
-//! memory, and the second pass holds one piece. The Snapshot RPC pulls the pieces at the pace of its client, and is at most one
-//! piece ahead. `restore` turns a snapshot into a store again.
+//! The snapshot is consistent, because it comes from one view, and a pin protects that view's rows from compaction. Writing takes
+//! two passes (see `bbolt`), first over the lengths of all rows and then over the rows. The first pass holds only some of the
+//! lengths in memory, and the second pass holds one piece. The Snapshot RPC pulls the pieces at the pace of its client, and is at
+//! most one piece ahead. `restore` turns a snapshot into a store again.
 
 pub mod conversion;
 mod etcd_dir;
@@ -33,18 +33,18 @@ use crate::threshold::Threshold;
 use proto::etcdserverpb::AlarmMember;
 use std::sync::Arc;
 
-/// Number of row lengths that one walk over the index collects, which take 16 MiB. A large store collects more, see
-/// [`rows_of_a_walk`].
+/// Number of row lengths that one walk over the index collects. These lengths take 16 MiB. A walk in a large store collects more,
+/// see [`rows_of_a_walk`].
 const LENGTHS_MAX: Threshold = Threshold::new(1 << 20, 256);
-/// Limit on the walks over the index that are needed to measure a store of any size.
+/// Most walks over the index that are needed to collect all row lengths, for a store of any size.
 const WALKS_MAX: usize = 4;
 /// Header of the Snapshot RPC's reply that holds the snapshot's revision. etcd does not send it.
 pub(crate) const REVISION_HEADER: &str = "k0s-revision";
-/// Member id of the CORRUPT alarm with which k0s fences a store that its cluster no longer uses. Snapshots leave that alarm
-/// out.
+/// Member id in the CORRUPT alarm that k0s raises to block writes to a store which the cluster no longer uses. Snapshots leave
+/// that alarm out.
 #[doc(hidden)]
 pub const FENCE: u64 = 0xfe_9ced;
-/// Bytes of values read at a time: a piece is about as long.
+/// Bytes of values that are read at a time. A piece of the snapshot has about this size.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -130,8 +130,8 @@ impl Snapshot {
     }
 }
 
-/// Plans the file from the lengths in the index, so that the rows themselves are read only once, when they are sent. Also
-/// returns the key from `raise`, if that record is needed.
+/// Plans the file from the row lengths in the index, so that the rows themselves are read only once, when they are sent. Also
+/// returns the key of the extra record that preserves the revision (see `raise`), if that record is needed.
 fn measure(source: &PinnedRows, image: &Image) -> Result<(SnapshotPlan, Option<RecordKey>), SnapshotError> {
     let mut planner = SnapshotPlanner::new(image)?;
     let (mut from, mut has_newest) = (0, false);
@@ -153,9 +153,9 @@ fn measure(source: &PinnedRows, image: &Image) -> Result<(SnapshotPlan, Option<R
     Ok((planner.finish()?, raise))
 }
 
-/// Number of lengths that one walk may hold. Each walk visits the whole index, so with a fixed number the time would grow
-/// with the square of the rows. A walk returns at least three quarters of this number. That needs about 5 bytes of memory
-/// per row of the store.
+/// Number of row lengths that one walk over the index may hold. Each walk visits the whole index, so with a fixed number the time
+/// would grow with the square of the number of rows. A walk returns at least three quarters of this number. The lengths need about
+/// 5 bytes of memory per row of the store.
 fn rows_of_a_walk(rows: usize, at_least: usize) -> usize {
     at_least.max(rows.div_ceil(WALKS_MAX * 3) * 4)
 }
@@ -194,9 +194,9 @@ fn lengths(view: &State, from: Location, rows_max: usize) -> (Vec<Length>, Locat
     (found, end)
 }
 
-/// Key of a record that preserves the snapshot's revision. etcd takes the revision from the last record, or from the
-/// compaction. So if no row of the newest revision is left, a tombstone without a key is added, which has no other effect
-/// in etcd.
+/// Key of an extra record that preserves the snapshot's revision. etcd takes the revision from the last record, or from the
+/// compact revision. So if no row of the newest revision is left, a tombstone with an empty key is added. That tombstone has no
+/// other effect in etcd.
 fn raise(view: &State) -> Option<RecordKey> {
     let is_needed = view.revision > view.compact_revision.max(1);
     is_needed.then_some(RecordKey { main: view.revision, sub: 0, tombstone: true })

@@ -1,8 +1,8 @@
 //! The store as the API uses it: propose a command, read a view, watch.
 //!
 //! `Store::open` starts the threads that own the state: the driver, the watch hub and the lease expiry. `Store` is a handle
-//! that is cheap to clone. `Threads::stop` ends the threads in order. Every acknowledged write is on disk, with or without that
-//! stop.
+//! that is cheap to clone. `Threads::stop` ends the threads in order. Every acknowledged write is on disk, even if `Threads::stop`
+//! is never called.
 
 pub mod auto_compaction;
 pub mod budget;
@@ -78,12 +78,12 @@ impl From<Refusal> for ProposeError {
     }
 }
 
-/// Freshness that a reader needs.
+/// Says how recent the state must be that a reader sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Every write that was acknowledged anywhere before the read began.
+    /// The state must include every write that any process acknowledged before the read began.
     Linearizable,
-    /// Any state that this process has reached.
+    /// Any state that this process has reached is recent enough.
     Serializable,
 }
 
@@ -127,18 +127,18 @@ struct Inner {
     write_replies: Arc<Budget>,
     hashing: Arc<Semaphore>,
     metrics: Arc<Metrics>,
-    /// `None`: this process alone orders batches, so its state is always the newest.
+    /// `None` if only this process orders batches. Its state is then always the newest.
     reads: Option<Arc<dyn ReadOrder>>,
     /// Lease deadlines shared with other processes. `None` if only `lessor` knows when leases expire.
     deadlines: Option<Arc<dyn Deadlines>>,
-    /// Requests of other members, until `peer_requests` is called.
+    /// The receiver of other members' requests. `peer_requests` takes it out.
     peer_requests: Mutex<Option<mpsc::Receiver<PeerRequest>>>,
     group: Option<Group>,
-    /// `None`: there is no group.
+    /// `None` if the store has no raft group.
     forwarding: Option<Forwarding>,
-    /// Size of the database above which writes that grow it are refused; 0: none.
+    /// Above this size of the database, writes that make it grow are refused. 0 means no quota.
     quota_bytes: u64,
-    /// Time at which this process sent the last leadership check that a quorum confirmed.
+    /// Time at which this process sent its last confirmed leadership check. A check is confirmed when a quorum has answered it.
     confirmed: Mutex<Option<Instant>>,
     /// Metrics that only this backend has.
     own_metrics: Option<Registry>,
@@ -149,7 +149,8 @@ impl Store {
         &self.inner.identity
     }
 
-    /// The header of a response. For a forwarded request it names the forwarding member, because the client is connected there.
+    /// The header of a response. For a forwarded request it names the forwarding member, because the client is connected to that
+    /// member.
     pub fn header(&self, revision: i64) -> ResponseHeader {
         let header = self.inner.identity.header(revision);
         ResponseHeader {
@@ -158,7 +159,7 @@ impl Store {
         }
     }
 
-    /// Puts the ids of the member that the client uses into the header of an answer.
+    /// Sets the ids in an answer's header to those of the member that the client is connected to.
     fn address(&self, header: Option<&mut ResponseHeader>) {
         if let Some(header) = header {
             let ResponseHeader { cluster_id, member_id, .. } = self.header(header.revision);
@@ -166,13 +167,13 @@ impl Store {
         }
     }
 
-    /// The newest published state: everything acknowledged before this call is in it.
+    /// The newest published state. It includes every write that this process acknowledged before this call.
     pub fn view(&self) -> ReadView {
         self.inner.published.load_full()
     }
 
     /// The raised alarms, as (member id, `AlarmType`). They include NOSPACE while this member's disk is full. No command raises
-    /// that alarm, and it clears by itself.
+    /// that NOSPACE alarm, and it clears by itself.
     pub fn alarms(&self, view: &State) -> BTreeSet<(u64, i32)> {
         let mut alarms = BTreeSet::clone(&view.alarms);
         if self.inner.gauges.disk_full.load(Ordering::Relaxed) {
@@ -298,7 +299,7 @@ impl Store {
     /// Proposes a command without waiting for its reply.
     pub fn submit(&self, caller: Caller, command: Command) -> Result<(), ProposeError> {
         if self.group().is_some() {
-            // There is no runtime any more when the last requests are dropped at the end of the process.
+            // The runtime is already gone when the last requests are dropped at the end of the process.
             let runtime = tokio::runtime::Handle::try_current().map_err(|_| ProposeError::Stopped)?;
             let store = self.clone();
             runtime.spawn(async move {
@@ -386,7 +387,8 @@ impl Store {
         self.ask(|reply| Request::Size { reply }).await
     }
 
-    /// Returns the size after all compacted rows are removed. After a start, the row files count such rows as in use until then.
+    /// Waits until all compacted rows are removed, and returns the size. After a start, the row files count compacted rows as in use
+    /// until those rows are removed.
     pub async fn swept_size(&self) -> Result<Size, ProposeError> {
         self.ask(|reply| Request::SweptSize { reply }).await
     }
@@ -405,14 +407,14 @@ impl Store {
         let turn = self.inner.hashing.clone().acquire_owned().await.expect("the semaphore is never closed");
         let reader = self.inner.reader.clone();
         let hashed = tokio::task::spawn_blocking(move || {
-            // The blocking task holds the permit, because it keeps running if the caller is cancelled.
+            // The blocking task holds the permit, because the task keeps running if the caller is cancelled.
             let _turn = turn;
             crate::store::driver::hashes::hash(Hasher::new(&view, revision), &pin, reader.as_ref())
         });
         hashed.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
 
-    /// The compaction at exactly this revision, if the hash from before that compaction is known or is being computed.
+    /// Returns the compaction at exactly this revision, if the hash of the state before that compaction is known or is being computed.
     pub fn compacted_at(&self, revision: i64) -> Option<Compacted> {
         self.inner.hashes.at(revision)
     }
@@ -435,9 +437,9 @@ impl Store {
     }
 }
 
-/// The newest state, with its rows held back from compaction.
+/// The newest state, with a pin that protects its rows from compaction.
 fn pin(pins: &Pins, published: &ArcSwap<State>, held_max: Option<Duration>) -> (ReadView, Pin) {
-    // The view is loaded after the pin was taken, so compaction removes none of its rows in between.
+    // The view is loaded after the pin was taken, so compaction cannot remove any of the view's rows between the two steps.
     let pin = pins.take(published.load().compact_revision, Instant::now(), held_max);
     (published.load_full(), pin)
 }

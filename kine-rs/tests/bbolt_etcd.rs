@@ -173,7 +173,8 @@ fn etcds_snapshot_is_read_and_ours_restores_all_of_it() {
     assert_eq!(Some(image.members[0].id), members["members"][0]["ID"].as_u64());
     assert_eq!(image.members[0].name, "m1");
 
-    // Our file with the same content has the same hash, which covers the names, keys and values of all buckets in order.
+    // A file that we write with the same content has the same hash. The hash covers the names, keys and values of all buckets
+    // in order.
     let ours = dir.join("ours.db");
     write(&ours, &image, &records);
     let (their_status, our_status) = (status(&real), status(&ours));

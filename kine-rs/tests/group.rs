@@ -31,7 +31,7 @@ use tonic::{Code, Status};
 
 const MEMBERS: usize = 3;
 const WITHIN: Duration = Duration::from_secs(60);
-/// Silence of a leader after which the others elect a new one.
+/// Time without a message from the leader after which the other members elect a new leader.
 const ELECTION: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -188,7 +188,7 @@ async fn members_that_join_right_after_a_compaction_are_given_nothing_twice_and_
     kv.compact(CompactionRequest { revision: revision - 5, physical: true }).await.unwrap();
     group.grow().await;
     group.assert_equal().await;
-    // A new member's log begins after the entry that added it, and the data that it received ends before that entry.
+    // A new member's log begins after the entry that added the member, and the snapshot that it received ends before that entry.
     group.grow().await;
     for member in 0..3 {
         group.kill(member).await;
@@ -410,7 +410,7 @@ async fn a_wrong_address_of_a_member_does_no_harm_while_it_runs() {
         let mut cluster = ClusterClient::new(group.channel(member).await);
         cluster.member_update(MemberUpdateRequest { id, peer_ur_ls }).await.unwrap();
     }
-    // The others have had no reason yet to send requests to this member, so they connect to it now.
+    // The other members have not sent requests to this member yet, so they must open new connections to it now.
     group.let_lead((leader + 1) % MEMBERS).await;
     for member in 0..MEMBERS {
         let put = PutRequest { key: "k".into(), ..Default::default() };
@@ -486,7 +486,8 @@ async fn a_member_whose_data_differs_is_repaired_if_there_is_a_majority() {
     let evidence = group.dir().join(format!("m{follower}/member/state.rows.differing"));
     for leads in [false, true] {
         let target_id = falsified(&mut group).await;
-        // If the falsified member is the leader, the other members must detect the difference, so its own check is made rare.
+        // If the member with the falsified value is the leader, the other members must detect the difference. So the leader's own
+        // check gets a long interval.
         let flags: &[&str] = if leads { &["--corrupt-check-time=1h"] } else { &[] };
         group.members[follower] = group.spawn_with(follower, "existing", flags);
         group.ready(follower).await;
@@ -577,7 +578,7 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
         assert_eq!(repaired[0].value, put.value);
         group.assert_equal().await;
 
-        // The member's log begins after the data that it fetched. The log cannot rebuild that data, so it is fetched again.
+        // The member's log begins after the data that it fetched. The log cannot rebuild that data, so the data is fetched again.
         group.kill(member).await;
         flip(&row_files(&rows)[0], 20);
         group.start_again(member);
@@ -588,7 +589,8 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
     }
     group.assert_equal().await;
 
-    // Damage the member's identity file, and a part of its log that has entry headers, so that any entry could be lost in it.
+    // Damage the member's identity file and its log. The damaged part of the log includes entry headers, so the member cannot
+    // tell which entries it has lost.
     for _ in 0..4 {
         KvClient::new(group.channel(0).await).put(put.clone()).await.unwrap();
     }
@@ -631,7 +633,7 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
 
 const MIB: u64 = 1 << 20;
 
-/// Starts members of which the first has a disk of its own. Returns `None` if this machine can't provide such a disk.
+/// Starts a group whose first member has a separate disk. Returns `None` if this machine can't provide such a disk.
 async fn on_own_disk(members: usize, test: &str) -> Option<(Group, PathBuf)> {
     if !disk::is_possible(test) {
         return None;

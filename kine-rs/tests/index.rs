@@ -1,5 +1,5 @@
-//! The image of the index beside a SQLite database: a start that reads it leads to the same state as one that reads all
-//! rows. If anything is wrong with the image, all rows are read.
+//! The index image (the saved copy of the index) beside a SQLite database. A start that reads the image must reach the same state
+//! as a start that reads all rows. If anything is wrong with the image, all rows are read.
 //!
 //! A start that reads an image also compares it with all rows in the background (`backend::sqlite::integrity`), and ends the
 //! process if they differ.
@@ -40,10 +40,11 @@ struct Driver {
     machine: Machine,
     storage: Box<dyn Storage>,
     images: Box<dyn ImageStore>,
-    /// The first row location after the image that the database names, and (`taken`) after a newer image that is not named yet.
+    /// The first row location after the image whose id is recorded in the database. `taken` is the same for a newer image whose id
+    /// is not recorded yet.
     named: Option<Location>,
     taken: Option<(Location, ImageId)>,
-    /// True if the named image has not been renamed to its final file name yet.
+    /// True if the recorded image has not been renamed to its final file name yet.
     unadopted: bool,
 }
 
@@ -356,7 +357,7 @@ fn a_program_that_changes_rows_without_knowing_of_the_index_voids_it() {
     ] {
         let copied = dir.path().join("changed.db");
         copy(&database, &copied);
-        // Open the file as the releases do that have no image of the index.
+        // Open the file as older releases do, which write no index image.
         let older = Connection::open(&copied).unwrap();
         older.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true).unwrap();
         older.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false).unwrap();
@@ -451,7 +452,7 @@ async fn images_are_written_after_enough_rows_and_at_a_stop_and_never_in_between
     fill(&store, 0..4000).await;
     assert_eq!(rows_after_image(&database), None, "few rows are read faster than an image");
     fill(&store, 4000..4100).await;
-    // The database names an image with the next batch. Nothing is written here, so the store must commit the name by itself.
+    // An image's id is normally recorded with the next batch. No client writes here, so the store must commit the id by itself.
     let deadline = Instant::now() + WITHIN;
     while !index.exists() {
         assert!(Instant::now() < deadline, "no image was written");

@@ -95,7 +95,7 @@ async fn catch_up_with_another_process() {
     assert_eq!((read.len(), read), (WRITES, written));
 }
 
-/// Collects the place and the definition of each threshold below a directory.
+/// Collects the source location and the definition of each threshold below a directory.
 fn find_thresholds(root: &Path, dir: &Path, found: &mut Vec<(String, String)>) {
     for entry in fs::read_dir(root.join(dir)).unwrap().map(Result::unwrap) {
         let path = dir.join(entry.file_name());

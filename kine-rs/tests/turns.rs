@@ -101,7 +101,7 @@ impl Shared {
 }
 
 impl Inner {
-    /// Ends all batches held with the same outcome.
+    /// Ends all held batches with the same outcome.
     fn drop_all(&mut self, outcome: fn(Ticket) -> Event) {
         let (ticket, _) = *self.pending.front().expect("a batch is held");
         self.pending.clear();
@@ -201,7 +201,7 @@ fn put(key: &'static str, value: &str) -> Command {
     Command::Put(PutRequest { key: key.into(), value, prev_kv: true, ..PutRequest::default() })
 }
 
-/// Proposes from a task of its own, and waits until the command's batch is held.
+/// Proposes a command from a separate task, and waits until the log holds the command's batch.
 async fn propose(
     store: &Store,
     shared: &Shared,
@@ -344,7 +344,7 @@ async fn clients_learn_when_the_outcome_of_their_batch_stays_unknown() {
         let outcome = unknown.await.unwrap();
         assert!(matches!(outcome, Err(ProposeError::Apply(ApplyError::Unresolved))), "{outcome:?}");
     }
-    // The store continues from the last state that is certain.
+    // The store continues from the last state that is known to be durable.
     let next = propose(&store, &shared, 1, put("a", "four")).await;
     shared.complete();
     assert_eq!(previous(next.await.unwrap()), (3, Some("one".into())));
@@ -492,7 +492,7 @@ async fn batches_of_other_processes_are_absorbed_and_commands_are_refused_while_
     stop(threads).await;
 }
 
-/// Values of a store in which no command reads any.
+/// A source of values for a store in which no command reads a value.
 struct Nothing;
 
 impl Values for Nothing {
@@ -504,7 +504,7 @@ impl Values for Nothing {
     }
 }
 
-/// Adds one to the number of puts of a key, if it is still `version`.
+/// Returns a command that puts a key again if the key's version is still `version`.
 fn increment(version: i64) -> Command {
     let unchanged = Compare {
         result: CompareResult::Equal as i32,

@@ -65,9 +65,9 @@ pub use writer::{Plan, Planner, WriteError, Writer};
 pub const PAGE_SIZE: usize = 4096;
 /// Length of the leaves that we write. Each leaf is a run of consecutive pages.
 const LEAF_BYTES: usize = 16 * PAGE_SIZE;
-/// bbolt's own limit.
+/// bbolt's limit on the length of a key.
 pub const KEY_BYTES_MAX: usize = 32_768;
-/// bbolt's own limit.
+/// bbolt's limit on the length of a value.
 pub const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 
 const PAGE_HEADER_LEN: usize = 16;

@@ -1,7 +1,7 @@
 //! The meta page, which holds the position of the root bucket and the length of the data, protected by a checksum.
 //!
-//! Invariant: a [`MetaPage`] decoded without error had the right magic, version and checksum and a page size we can
-//! work with. The reader checks whether its page numbers fit the file.
+//! Invariant: a [`MetaPage`] that was decoded without an error has the right magic number, version and checksum, and a supported
+//! page size. The reader checks whether the page numbers in it fit the file.
 
 use super::{META_FLAG, PAGE_HEADER_LEN, PageHeader, u32_at, u64_at};
 

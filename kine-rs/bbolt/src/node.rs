@@ -1,8 +1,8 @@
-//! One branch or leaf page as it is in a file, read piece by piece with every offset checked.
+//! One branch or leaf page as it is in a file, read piece by piece with every offset checked. Inline buckets are nodes as well.
 //!
-//! Invariant: all data that a `Node` returns lies inside its run of pages, after its element table. A node keeps in memory the
-//! head of the run (up to the length of our own leaves, or the whole table if that is longer) and at most one record beyond the
-//! head. So a corrupt count, length or overflow cannot make it use more memory than that. Inline buckets are nodes as well.
+//! Invariant: all data that a `Node` returns lies inside its run of consecutive pages, after its element table. A node keeps two
+//! things in memory: the head of the run, and at most one record beyond the head. The head is at most as long as the leaves that
+//! we write, or as the element table if that is longer. So a corrupt count, length or overflow cannot make a node use more memory.
 
 use super::fault::{Corruption, Fault, ReadError};
 use super::{
@@ -184,7 +184,7 @@ impl Node {
     }
 
     fn bytes(&mut self, source: &impl ReadAt, span: &Span) -> Result<(&[u8], &[u8]), ReadError> {
-        // Positions are below 2^34, and we are on a 64-bit system.
+        // Positions are below 2^34, so they fit into the `usize` of a 64-bit system.
         let (start, end, key_len) = (span.start as usize, span.end() as usize, span.key_len as usize);
         if end <= self.head.len() {
             return Ok(self.head[start..end].split_at(key_len));

@@ -2,11 +2,11 @@
 //!
 //! Reading terminates for any input, either with records or with an error that names the page and offset. A walk goes down at
 //! most [`DEPTH_MAX`] pages, every descent ends at a record, and keys ascend strictly. So no record is seen twice, and a cycle
-//! in the file cannot make a walk endless. The pages of a walk together are no longer than the file. Pages have no checksums,
+//! in the file cannot make a walk endless. A walk never enters more pages than the file has. Pages have no checksums,
 //! so only the trailer of a snapshot reveals damage inside a value ([`super::verify_trailer`]).
 //!
-//! The reader needs memory for one page per level and one record. The file must not change while it is read, which holds for a
-//! snapshot and for the database of a stopped etcd.
+//! The reader needs memory for one page per level and one record. The file must not change while it is read. That is true of a
+//! snapshot and of the database of a stopped etcd.
 
 use super::fault::{BUCKETS_MAX, Corruption, DEPTH_MAX, FIRST_PAGE, Fault, ReadError};
 use super::meta::{META_LEN, MetaFault, MetaPage, PAGE_SIZE_MAX, PAGE_SIZE_MIN};
@@ -30,7 +30,7 @@ pub struct Bucket {
     tree: Tree,
 }
 
-/// A record, valid until the next one is asked for.
+/// A record. It is valid only until the next record is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record<'a> {
     pub key: &'a [u8],
@@ -61,7 +61,7 @@ impl<S: ReadAt> Reader<S> {
         Ok(Self { source, meta })
     }
 
-    /// Length of the part of the file that has data; a trailer may follow.
+    /// Length of the part of the file that contains pages. A trailer with the file's digest may follow that part.
     pub fn data_len(&self) -> u64 {
         self.meta.high_water * u64::from(self.meta.page_size)
     }
@@ -186,7 +186,7 @@ enum Tree {
 #[derive(Debug)]
 struct Walk<'r, S> {
     reader: &'r Reader<S>,
-    /// The tree to walk. The first step takes it.
+    /// The tree to walk. It is `None` after the first step.
     start: Option<Tree>,
     /// The nodes from the root down, each with the index of its next element.
     path: Vec<(Node, usize)>,
@@ -194,7 +194,7 @@ struct Walk<'r, S> {
     bytes_left: u64,
     /// The last key seen, on a branch or on a leaf.
     bound: Vec<u8>,
-    /// True if `bound` was a record's key: the next key must be greater. Otherwise it may be equal.
+    /// True if `bound` is a record's key, so that the next key must be greater. After a branch key, the next key may also be equal.
     passed: bool,
 }
 
@@ -297,7 +297,7 @@ fn read_meta(source: &impl ReadAt, size: u64, offset: u64) -> Result<Result<Meta
     Ok(MetaPage::decode(&bytes))
 }
 
-/// Looks for page 1 when page 0 cannot tell the page size.
+/// Searches for meta page 1 when page 0 is invalid, so that the page size is unknown.
 fn find_meta1(source: &impl ReadAt, size: u64) -> Result<Result<MetaPage, MetaFault>, ReadError> {
     let mut fault = MetaFault::Missing;
     let mut page_size = PAGE_SIZE_MIN;

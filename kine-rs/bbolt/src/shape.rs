@@ -4,11 +4,11 @@
 //! back.
 //!
 //! Invariant: every page except a lone root leaf has an entry, and every branch has two or more, because bbolt panics when it
-//! deletes below a branch with one child. So a full branch page is closed only once two entries wait for the next page. If the
-//! last page of a level would have a single child, it takes one entry from the page before it.
+//! deletes below a branch with one child. So a full branch page is completed only when two further entries wait for the next
+//! page. If the last page of a level would have a single child, that page takes one entry from the page before it.
 //!
-//! A leaf is a run of consecutive pages, so the unused space at the ends of leaves is a hundredth of the file. With single
-//! pages and objects of half a kilobyte it would be a sixth. When etcd changes a run, it splits the run into single pages.
+//! A leaf is a run of consecutive pages, so the unused space at the ends of leaves is a hundredth of the file. With single-page
+//! leaves and objects of half a kilobyte, a sixth would be unused. When etcd changes a run, it splits the run into single pages.
 //!
 //! The planner and the writer both drive a `Shape`, which holds no bytes of any record.
 
@@ -27,7 +27,7 @@ pub(super) struct Shape {
     next_page: u64,
 }
 
-/// A completed page. It holds the oldest `entries` entries of its level that are not on a page yet.
+/// A completed page. It takes the oldest entries of its level that were not on a page yet, and `entries` is their number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Closed {
     /// Level 0 holds the leaves.
@@ -56,8 +56,8 @@ impl Shape {
         self.push_at(0, Entry { key_len, value_len }, on_close)
     }
 
-    /// Completes all pages, starts an empty tree after them and returns the root's page number. The root's entry in
-    /// the level above it has no meaning.
+    /// Completes all pages, and returns the root's page number. The next tree starts empty, after those pages. Completing the root
+    /// also adds an entry to the level above the root, and that entry has no meaning.
     pub fn finish<E>(&mut self, on_close: &mut impl FnMut(Closed) -> Result<(), E>) -> Result<u64, E> {
         let mut level = 0;
         let root = loop {
@@ -217,7 +217,7 @@ mod tests {
 
     use super::*;
 
-    /// Pages of a tree with these records, and its root.
+    /// Builds a tree with records of these lengths, and returns its pages and the number of its root page.
     fn build(records: &[(usize, usize)]) -> (Vec<Closed>, u64) {
         let (mut shape, mut pages) = (Shape::new(3), Vec::new());
         let mut note = |closed| -> Result<(), Infallible> {

@@ -1,6 +1,6 @@
-//! The interface between the reader and a file. Reads are positioned, so the reader needs no lock, no seek and no mmap.
+//! The interface between the reader and a file. Each read names its offset, so the reader needs no lock, no seek and no mmap.
 //!
-//! Tests and the fuzzer implement it with bytes in memory or with a failing file.
+//! Tests and the fuzzer implement the interface with bytes in memory or with a failing file.
 
 use std::fs::File;
 use std::io;

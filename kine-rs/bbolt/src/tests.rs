@@ -119,7 +119,7 @@ fn a_file_cut_off_anywhere_is_refused() {
 fn a_page_that_is_its_own_child_is_an_error() {
     let mut file = write(&sample());
     let root = Reader::open(&file[..]).expect("our file").meta_root();
-    // The root bucket's leaf becomes a branch whose only child is itself.
+    // Turn the root bucket's leaf into a branch whose only child is that branch itself.
     let at = root as usize * PAGE_SIZE;
     file[at + 8] = 1;
     file[at + 10..at + 12].copy_from_slice(&1u16.to_le_bytes());

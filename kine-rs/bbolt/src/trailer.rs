@@ -1,7 +1,7 @@
-//! The 32 bytes after the last page of a snapshot file: SHA-256 of everything before them.
+//! The trailer of a snapshot file: 32 bytes after the last page, with the SHA-256 of everything before them.
 //!
-//! etcd sends them as the last message of a snapshot stream, and tools tell from the file's length whether they are
-//! there: pages are multiples of 512 bytes, so a remainder of 32 can only be the trailer.
+//! etcd sends the trailer as the last message of a snapshot stream. Tools can tell from a file's length whether it has a trailer:
+//! page sizes are multiples of 512 bytes, so a remainder of 32 can only be the trailer.
 
 use std::io;
 
@@ -13,7 +13,7 @@ pub const DIGEST_LEN: usize = 32;
 /// SHA-256 of a bbolt file.
 pub type Digest = [u8; DIGEST_LEN];
 
-/// The length of a file without a trailer is a multiple of this.
+/// The length of a file without a trailer is a multiple of this number.
 const SECTOR_LEN: u64 = 512;
 const CHUNK_LEN: usize = 128 << 10;
 

@@ -27,7 +27,9 @@ static ZEROS: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 pub enum WriteError {
     #[error("a record came before the first bucket")]
     NoBucket,
-    #[error("bucket {bucket:?}: a key or bucket name of {len} bytes, but the length must be from 1 to {KEY_BYTES_MAX}")]
+    #[error(
+        "bucket {bucket:?}: a key or bucket name of {len} bytes, but the length must be from 1 to {KEY_BYTES_MAX}"
+    )]
     KeyLength { bucket: String, len: usize },
     #[error("bucket {bucket:?}: a value of {len} bytes, but the limit is {VALUE_BYTES_MAX}")]
     ValueTooLong { bucket: String, len: usize },
@@ -35,7 +37,9 @@ pub enum WriteError {
     KeyOrder { bucket: String, key: Vec<u8> },
     #[error("bucket {bucket:?} does not come after bucket {previous:?}")]
     BucketOrder { bucket: String, previous: String },
-    #[error("the records differ from those that were planned: they need {written} pages or more, but {planned} were planned")]
+    #[error(
+        "the records differ from those that were planned: they need {written} pages or more, but {planned} were planned"
+    )]
     NotAsPlanned { planned: u64, written: u64 },
     #[error("writing the bbolt file")]
     Io(#[from] io::Error),
@@ -146,9 +150,9 @@ impl Planner {
 #[derive(Debug)]
 pub struct Writer<W> {
     plan: Plan,
-    /// Repeats the first pass, to tell when a page is complete.
+    /// Repeats the planner's calculation, to find out when a page is complete.
     walk: Planner,
-    /// Root pages of the completed buckets. There is one for each name, except for a bucket that is still open.
+    /// Root pages of the completed buckets. Each bucket has an element here, except a bucket that is still open.
     roots: Vec<u64>,
     pages: Pages<W>,
 }
@@ -160,7 +164,7 @@ impl<W: Write> Writer<W> {
     /// The output failed.
     pub fn new(out: W, plan: Plan) -> Result<Self, WriteError> {
         let mut pages = Pages { out, planned: plan.pages, levels: Vec::new(), table: Vec::new() };
-        // Both metas describe the same state; bbolt puts even transactions on page 0 and odd ones on page 1.
+        // Both meta pages describe the same state. bbolt puts even transaction ids on page 0, and odd ids on page 1.
         for id in 0..2 {
             let meta = MetaPage {
                 page_size: PAGE_SIZE as u32,
@@ -239,7 +243,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Entries that wait for their page, and the output for complete pages.
+/// The entries that are not written to a page yet, and the output to which complete pages go.
 #[derive(Debug)]
 struct Pages<W> {
     out: W,
@@ -294,7 +298,7 @@ fn write_padded(out: &mut impl Write, parts: &[&[u8]], pages: u64) -> io::Result
     out.write_all(&ZEROS[..pages as usize * PAGE_SIZE - len])
 }
 
-/// Elements and, in the same order, their keys and values: the two parts of a page.
+/// The two parts of a page: its element table, and the keys and values of the elements in the same order.
 #[derive(Debug, Default)]
 struct Entries {
     elements: Vec<Element>,
@@ -303,9 +307,9 @@ struct Entries {
 
 #[derive(Debug, Clone, Copy)]
 struct Element {
-    /// Leaves only.
+    /// Used only in leaf pages.
     flags: u32,
-    /// Branches only.
+    /// The child's page number. Used only in branch pages.
     child: u64,
     key_len: usize,
     value_len: usize,

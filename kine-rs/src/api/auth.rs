@@ -1,7 +1,7 @@
-//! Auth: users, roles, permissions and logins.
+//! The Auth service: users, roles, permissions and logins.
 //!
 //! Changes are commands that go through the log, and queries are answered from the newest view. A new password is hashed, and the
-//! password of a login is verified, before the command is proposed. Both happen on blocking threads, a few at a time.
+//! password of a login is verified, before the command is proposed. Both steps run on blocking threads, a few at a time.
 
 use super::Api;
 use super::blocking::blocking;

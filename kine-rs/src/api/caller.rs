@@ -1,7 +1,7 @@
 //! Identifies the caller of a request, by its token or by the certificate of its connection.
 //!
-//! While authentication is off, this costs one atomic load and one branch. This file has only the checks that etcd makes first.
-//! Permissions are checked later, against the state that the request is answered from.
+//! While authentication is off, this costs one atomic load and one branch. This file has only the checks that etcd makes before
+//! it processes a request. Permissions are checked later, against the state that the request is answered from.
 
 pub use crate::store::forward::{Credentials, IdentifiedUser};
 
@@ -17,7 +17,8 @@ use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
-/// Most passwords that are hashed or verified at once. Each takes a core for a tenth of a second, and reads need threads too.
+/// The maximum number of passwords that are hashed or verified at once. Each takes a core for a tenth of a second, and reads
+/// need blocking threads too.
 const HASHING_MAX: usize = 2;
 
 /// Verifies tokens and certificates.
@@ -48,7 +49,7 @@ impl Authenticator {
         self.certificate_names_user
     }
 
-    /// Makes a signed token. `None`: this server uses simple tokens, which the store gives out.
+    /// Makes a signed token. Returns `None` if this server uses simple tokens, which the store issues instead.
     pub(super) fn sign(&self, user: &str, auth_revision: u64) -> Option<Result<String, VerifyOnly>> {
         let claims = Claims { user: user.to_owned(), auth_revision };
         self.jwt.as_ref().map(|jwt| jwt.sign(&claims, SystemTime::now()))
@@ -109,7 +110,7 @@ impl Api {
 
     /// Identifies the caller of a write. In a raft group the credentials are kept, so that the leader can verify them.
     pub(super) fn requester<T>(&self, request: &Request<T>) -> Result<Requester, Refusal> {
-        // A member of a group needs the credentials anyway, because it may not know yet that authentication is on.
+        // A raft member needs the credentials even if authentication seems off, because it may not have learned yet that it is on.
         if !self.store.sessions().enforced() && self.store.group().is_none() {
             return Ok(Caller::Nobody.into());
         }
@@ -130,7 +131,7 @@ impl Api {
         self.checked(self.requester(request)?, Accounts::check_root).await
     }
 
-    /// Applies `check` early, so that no work is done for a requester that will be refused. The store checks the requester again.
+    /// Applies `check` early, so that no work is done for a caller that will be refused. The store checks the caller again.
     async fn checked(
         &self,
         requester: Requester,
@@ -149,8 +150,8 @@ impl Api {
         if !self.store.sessions().enforced() {
             return Ok(Caller::Nobody);
         }
-        // Read the revision before the token is looked up. Otherwise a login that a change of users has ended could get the
-        // revision after that change.
+        // Read the auth revision before the token is looked up. Otherwise a change of users could end the login in between, and the
+        // ended login would get the auth revision from after that change.
         let auth_revision = self.store.view().auth.revision;
         let user = |name| Caller::User { name, auth_revision };
         match (&credentials.token, &self.auth.jwt) {

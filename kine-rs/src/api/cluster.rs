@@ -1,5 +1,5 @@
-//! Cluster: the members of a raft group and their changes. A store that is not replicated has one member, whose peer URLs can be
-//! changed.
+//! The Cluster service, which lists and changes the members of a raft group. A store that is not replicated has one member, whose
+//! peer URLs can be changed.
 
 use super::error::{
     MEMBER_NOT_FOUND, MEMBER_URL_EXISTS, MEMBER_URLS_INVALID, NO_LEARNER, NOT_ENOUGH_STARTED,
@@ -46,7 +46,7 @@ impl Cluster for Api {
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
         let urls = &request.get_ref().peer_ur_ls;
-        // As in etcd, the URLs are checked before the caller.
+        // As in etcd, the URLs are checked before the caller's permissions are.
         if urls.is_empty() || !urls.iter().all(|url| is_peer_url(url)) {
             return Err(Status::invalid_argument(MEMBER_URLS_INVALID));
         }
@@ -86,7 +86,7 @@ impl Cluster for Api {
             return Ok(Response::new(MemberRemoveResponse { header, members }));
         }
         self.check_member(request.get_ref().id)?;
-        // etcd has the same error for its last member, with the code Unknown.
+        // etcd refuses to remove its last member with the same error text and the code Unknown.
         Err(Status::unknown(NOT_ENOUGH_STARTED))
     }
 

@@ -1,12 +1,12 @@
 //! The algorithm that locks and elections share. Contenders create keys under one prefix, and the owner of the oldest key holds
 //! the lock or is the leader.
 //!
-//! Each contender has a key of its own, attached to its lease, so the key disappears with the contender. All steps are
-//! ordinary operations on behalf of the caller, permissions included. As in etcd every error of these services has the code
+//! Each contender has a key of its own, attached to its lease, so the key disappears with the contender. All steps are ordinary
+//! operations on behalf of the caller, and need the caller's permissions. As in etcd, every error of these services has the code
 //! Unknown and the text of the original error.
 //!
-//! In a raft group the member that a client uses runs the whole algorithm. So a waiting client survives a change of the leader,
-//! and its wait ends with its connection.
+//! In a raft group, the member to which the client is connected runs the whole algorithm. So a client keeps waiting when the raft
+//! leader changes, and stops waiting when its connection ends.
 
 use super::Api;
 use super::error::watch_refusal;
@@ -26,10 +26,10 @@ use proto::etcdserverpb::{
 };
 use tonic::{Request, Status};
 
-/// Time to live, in seconds, of the lease that a contender without a lease gets. It is never renewed.
+/// Time to live, in seconds, of the lease that is granted to a contender that has no lease. That lease is never renewed.
 const LEASE_TTL_SECONDS: i64 = 60;
 
-/// A client that takes part in contests.
+/// A client that competes for locks or takes part in elections.
 #[derive(Clone)]
 pub struct Contestant {
     /// The identity for the client's reads.
@@ -64,7 +64,7 @@ pub struct Contest<'a> {
     prefix: Bytes,
 }
 
-/// A key in the contest.
+/// The key of one client that waits for, or has won, the lock or election.
 #[derive(Clone, Debug)]
 pub struct Contender {
     pub key: Bytes,
@@ -130,8 +130,8 @@ impl<'a> Contest<'a> {
         self.contestant.run(self.api, request).await
     }
 
-    /// Waits until every contender before this one has gone. Ending the wait early, by an error or because the client has
-    /// gone, takes the contender out of the contest.
+    /// Waits until all older contenders have gone. If the wait ends early, because of an error or because the client has gone,
+    /// this contender's key is deleted.
     pub async fn wait(&self, contender: &Contender) -> Result<(), Status> {
         let mut withdraw = Withdraw { api: self.api, contender, armed: true };
         loop {
@@ -172,7 +172,7 @@ impl Drop for Withdraw<'_> {
 }
 
 impl Contender {
-    /// The transaction that deletes the key if it is still this contender's.
+    /// Returns a transaction that deletes the key if the key still belongs to this contender.
     pub fn delete(&self) -> TxnRequest {
         let delete = DeleteRangeRequest { key: self.key.clone(), ..Default::default() };
         TxnRequest {

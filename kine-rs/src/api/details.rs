@@ -1,4 +1,5 @@
-//! gRPC metadata for facts that etcd's protocol has only inside message texts. k0s acts on it, and etcd's clients ignore it.
+//! gRPC metadata with facts that etcd's protocol has only in the text of messages. k0s reads this metadata, and etcd's clients
+//! ignore it.
 
 use proto::etcdserverpb::AlarmType;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -8,8 +9,8 @@ use tonic::{Code, Request, Status};
 const REFUSED: &str = "kine-refused";
 /// Set on the reply to `Status`, once for each raised alarm. The `Alarm` call also lists alarms, but it needs a leader.
 const ALARM: &str = "kine-alarm";
-/// Asks a learner to answer a request that it otherwise refuses, as its JSON gateway does. k0s uses this to promote its own
-/// member.
+/// Asks a learner to answer a request that it would otherwise refuse. The learner's JSON gateway answers such requests, too.
+/// k0s uses this to promote its own member.
 pub(crate) const FOR_LEARNER: &str = "kine-for-learner";
 
 pub fn also_for_learner<T>(message: T) -> Request<T> {
@@ -18,14 +19,14 @@ pub fn also_for_learner<T>(message: T) -> Request<T> {
     request
 }
 
-/// An error with the code `Unavailable` for a change of members that was not proposed.
+/// An error with the code `Unavailable`, for a membership change that was refused before it was proposed to raft.
 pub(super) fn refused_for_now(text: &str) -> Status {
     let mut status = Status::unavailable(text);
     status.metadata_mut().insert(REFUSED, MetadataValue::from_static("true"));
     status
 }
 
-/// Returns true if the change of members that the datastore answered with this error has no effect, now or later.
+/// Returns true if this error means that the requested membership change has not taken effect, and never will.
 pub fn is_refusal(status: &Status) -> bool {
     !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
         || status.metadata().contains_key(REFUSED)

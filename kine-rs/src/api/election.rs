@@ -96,7 +96,7 @@ impl Api {
         Ok(CampaignResponse { header: entered.header, leader: Some(leader) })
     }
 
-    /// Streams the leader's value and every value that it proclaims, then those of the next leader.
+    /// Streams the current leader's value and every value that this leader proclaims, and then the values of the next leader.
     fn observe_leaders(
         self,
         contestant: Contestant,

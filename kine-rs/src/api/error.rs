@@ -68,7 +68,7 @@ impl From<Exhausted> for Status {
     }
 }
 
-/// etcd's answer to a change of the members that was refused.
+/// The error with which etcd refuses a membership change.
 fn change_refusal(error: &ProposeChangeError) -> Status {
     let (code, text) = match error {
         ProposeChangeError::NotLeader => (Code::Unavailable, LEADER_CHANGED),

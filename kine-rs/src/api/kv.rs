@@ -1,7 +1,7 @@
-//! KV: Range, RangeStream, Put, DeleteRange, Txn, Compact.
+//! The KV service: Range, RangeStream, Put, DeleteRange, Txn and Compact.
 //!
 //! Writes are checked and proposed here, and `read` answers read-only requests. The server calls these functions directly
-//! (`server::grpc::kv`), because the layers of a generated service cost more than a read.
+//! (`server::grpc::kv`), because the layers of a generated gRPC service would cost more time than a read.
 
 use super::Api;
 use super::blocking::blocking;
@@ -25,7 +25,7 @@ use tonic::{Request, Status};
 
 /// Bytes that etcd adds to a request before it checks the size: an id, a tag and lengths.
 const ENVELOPE_BYTES: usize = 16;
-/// Largest transaction, in operations, whose keys are checked on a runtime thread. This takes some tens of microseconds.
+/// The keys of a transaction with up to this many operations are checked on a runtime thread, in some tens of microseconds.
 const INLINE_OPERATIONS_MAX: usize = 500;
 
 impl Api {
@@ -116,7 +116,7 @@ impl Api {
         }
     }
 
-    /// Proposes a deletion whose form was checked already.
+    /// Proposes a deletion whose request was validated already.
     pub(super) async fn run_delete(
         &self,
         requester: Requester,
@@ -131,7 +131,7 @@ impl Api {
         }
     }
 
-    /// Proposes a transaction whose form was checked already, and whose puts were copied by `own_puts`.
+    /// Proposes a transaction that was validated already, and whose puts were copied by `own_puts`.
     pub(super) async fn run_txn(
         &self,
         requester: Requester,
@@ -153,7 +153,7 @@ impl Api {
     }
 }
 
-/// Checks the form of a transaction. As in etcd, this comes before the check of permissions. A large transaction is checked on a
+/// Validates a transaction. As in etcd, this comes before the check of permissions. A large transaction is validated on a
 /// blocking thread, so that it does not delay other requests.
 pub(crate) async fn checked_txn(
     request: Request<TxnRequest>,

@@ -1,4 +1,4 @@
-//! Maintenance: status, hashes, alarms, defragmentation, snapshots, downgrades, and moves of the leadership.
+//! The Maintenance service: status, hashes, alarms, defragmentation, snapshots, downgrades, and leadership transfers.
 
 use super::Api;
 use super::blocking::blocking;
@@ -33,16 +33,16 @@ use std::time::{Duration, Instant};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-/// Size of a snapshot's messages. etcd sends 32 KiB, which takes its clients a third more time.
+/// Size of a snapshot's messages. etcd uses 32 KiB, with which clients need a third more time for the download.
 const SNAPSHOT_BLOB_BYTES: usize = 256 << 10;
 /// Interval at which a transfer of the leadership looks for the new leader.
 const LEADER_LOOKED_UP_EVERY: Duration = Duration::from_millis(10);
-/// Memory that a snapshot needs while it is sent: the current piece, the next two pieces, the rows that they are made of, and the
-/// connection's buffer.
+/// Memory that a snapshot needs while it is sent: the current piece, the next two pieces, the rows from which the pieces are
+/// built, and the connection's buffer.
 const SNAPSHOT_BYTES: usize = 4 * PIECE_BYTES_MAX + (1 << 20);
 
-/// A member's role in its group and its position in the log. A store that is not replicated reports itself as the leader, and its
-/// rows as log entries.
+/// A member's role in its raft group and its position in the log. A store that is not replicated reports itself as the leader,
+/// and reports its rows as if they were log entries.
 pub struct Place {
     pub leader: u64,
     pub committed: u64,
@@ -76,7 +76,7 @@ impl Place {
     }
 }
 
-/// Hands the leadership to another voter, and waits until it leads or the client gives up.
+/// Hands the leadership to another voter, and waits until that voter leads or the client gives up.
 async fn transfer_leadership(
     group: &raftstore::Handle,
     target: u64,
@@ -199,7 +199,7 @@ impl Maintenance for Api {
         if target != self.store.identity().member_id {
             return Err(Status::failed_precondition(BAD_LEADER_TRANSFEREE));
         }
-        // The only member leads already. As in etcd, an answer without a transfer has no header.
+        // The only member is the leader already. As in etcd, the response has no header if no transfer was needed.
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
@@ -208,7 +208,7 @@ impl Maintenance for Api {
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
         let view = self.store.read(Freshness::Linearizable).await?;
-        // A validation proposes no command, so the caller must be checked here.
+        // Validating a downgrade proposes no command, so the caller's permissions must be checked here.
         self.root_caller(&request)?;
         let requester = self.requester(&request)?;
         let DowngradeRequest { action, version } = request.into_inner();
@@ -309,7 +309,7 @@ fn stream(
             while !piece.is_empty() {
                 let blob = piece.split_to(piece.len().min(SNAPSHOT_BLOB_BYTES));
                 remaining_bytes -= blob.len() as u64;
-                // The blob is hashed here, because that costs only as much as encrypting it, which this thread also does.
+                // Hash the blob on this runtime thread. Hashing costs only as much as encrypting the blob, which this thread also does.
                 hasher.update(&blob);
                 yield message(remaining_bytes, blob);
             }

@@ -1,8 +1,8 @@
-//! Reads: ranges, transactions that only read, and ranges in a stream.
+//! Answers reads: ranges, read-only transactions, and ranges in a stream.
 //!
 //! Every reply is a [`Message`]: planned on a view of the store, then encoded from the index and the values. A read that is
-//! short and finds its values in memory is answered at once. The others are planned on a thread that may block, on a view
-//! whose rows a pin protects from compaction. A large reply is written in pieces while the client reads it (see `reply`).
+//! short and finds its values in memory is answered at once. Other reads are planned on a thread that may block, and a pin
+//! protects the rows of their view from compaction. A large reply is written in pieces while the client reads it (see `reply`).
 //!
 //! All replies but the smallest reserve memory from one budget until they are sent. If the budget is used up, a read waits in a
 //! queue. If that queue is full, the read fails with etcd's "too many requests".
@@ -32,13 +32,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// Most keys that a request may visit and still be answered on the runtime's thread. With more it would delay other requests.
+/// A request that visits at most this many keys is answered on the runtime's thread. A larger request would delay others there.
 const INLINE_KEYS_MAX: Threshold = Threshold::new(1000, 20);
-/// A reply up to this size is made as a whole; a larger one is written in pieces. Pages of lists are usually smaller.
+/// A reply up to this size is built in one step, and a larger reply is written in pieces. A page of a list is usually smaller.
 const WHOLE_BYTES_MAX: Threshold = Threshold::new(1 << 20, 32 << 10);
-/// Number of requests in flight up to which small replies reserve no memory. Above it, every reply does.
+/// Small replies reserve no memory while at most this many requests are in flight. With more requests, every reply reserves memory.
 const SMALL_REPLIES_MAX: usize = 4096;
-/// Time for which a reply may hold back compaction.
+/// The longest time for which a reply may keep compacted rows from being removed.
 const PIN_MAX: Duration = Duration::from_secs(600);
 /// Number of keys in the first message of a stream, as in etcd.
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -47,7 +47,7 @@ const RESPONSE_RANGE: u32 = 1;
 const RESPONSES: u32 = 3;
 const RANGE_RESPONSE: u32 = 1;
 
-/// A request that only reads. It is planned again when the first attempt needs the disk or takes too long.
+/// A read-only request. Its reply is planned a second time if the first attempt needs the disk or takes too long.
 pub trait Read: Clone + Send + 'static {
     fn freshness(&self) -> Freshness;
     fn permit(&self, view: &State) -> Result<(), Refusal>;
@@ -158,7 +158,7 @@ impl Read for TxnRead {
             // As in etcd, the headers of nested responses have only the revision.
             let header = Some(ResponseHeader { revision: view.revision, ..Default::default() });
             message.append(Message::range(header, range, view).within(RESPONSE_RANGE).within(RESPONSES));
-            // The caller refuses a message of this length, so the rest needn't be counted.
+            // The caller refuses a message that is this long already, so the remaining ranges need not be added.
             if message.check_len().is_err() {
                 break;
             }
@@ -183,7 +183,7 @@ impl Api {
         }
     }
 
-    /// Answers from memory. Returns `Missed` if the read needs the disk, takes long, has a large reply or fails.
+    /// Answers a read from memory. Returns `Missed` if the read needs the disk, takes long, has a large reply or fails.
     fn read_at_once(&self, read: &impl Read, view: &ReadView) -> Result<Encoded, Missed> {
         if INLINE_KEYS_MAX.is_exceeded(read.keys_looked_at(view)) {
             return Err(Missed { bytes: WHOLE_BYTES_MAX.get() });
@@ -194,7 +194,7 @@ impl Api {
         if WHOLE_BYTES_MAX.is_exceeded(bytes) {
             return Err(Missed { bytes: WHOLE_BYTES_MAX.get() });
         }
-        // If small replies count at the moment, the next attempt must reserve memory too.
+        // If so many requests are in flight that small replies must reserve memory, the next attempt must reserve memory too.
         let missed =
             || Missed { bytes: if self.are_many() { bytes.max(UNCOUNTED_BYTES_MAX + 1) } else { bytes } };
         let reserved = self.counted(bytes).ok_or_else(missed)?;
@@ -206,8 +206,8 @@ impl Api {
         Ok(answer)
     }
 
-    /// Reserves memory for a reply of this size. Returns `Some(None)` if the reply is too small to count, and `None` if the
-    /// budget is used up.
+    /// Reserves memory for a reply of this size. Returns `Some(None)` if the reply is so small that it needs no reservation, and
+    /// `None` if the budget is used up.
     pub(super) fn counted(&self, bytes: usize) -> Option<Option<Reserved>> {
         if bytes <= UNCOUNTED_BYTES_MAX && !self.are_many() {
             return Some(None);
@@ -215,7 +215,7 @@ impl Api {
         self.store.replies().try_take(bytes).map(Some)
     }
 
-    /// True if so many requests are under way that small replies count, too.
+    /// True if so many requests are in flight that even small replies must reserve memory.
     fn are_many(&self) -> bool {
         self.requests.load(Ordering::Relaxed) > SMALL_REPLIES_MAX
     }
@@ -282,8 +282,8 @@ impl Api {
             read.sorting_bytes(&view)
         };
         let budget = self.store.sorting();
-        // A sort by anything but values may have any size, one read at a time, because the index fits in memory too. A sort by
-        // values must fit into the budget, because values can be many times as large.
+        // A sort that does not use values may exceed the budget, and then runs alone. That is safe because the index fits in memory
+        // too. A sort by values must fit into the budget, because the values can be many times larger than the index.
         let bytes = if read.sorts_values() { bytes } else { bytes.min(budget.bytes_max()) };
         Ok(if bytes > UNCOUNTED_BYTES_MAX { Some(budget.take(bytes).await?) } else { None })
     }
@@ -300,7 +300,7 @@ impl Api {
         }
     }
 
-    /// Answers a range of few keys, for this server's own use.
+    /// Reads a range with only a few keys, for this server's own use.
     pub(super) async fn read_range(
         &self,
         caller: &Caller,
@@ -322,7 +322,7 @@ impl Api {
         .await
     }
 
-    /// Streams a range in messages that grow to half a request's size, all from one view.
+    /// Streams a range from one view of the store. The messages grow until they have half the maximum size of a request.
     pub(super) async fn stream(&self, read: RangeRead) -> Result<Encoded, Status> {
         if read.request.sort_target != SortTarget::Key as i32 && !read.request.count_only {
             return self.read(&SortedStream(read)).await;
@@ -350,7 +350,7 @@ impl Api {
 }
 
 /// A range stream that is not sorted by key. It has a single message, because the first key is known only after all keys were
-/// visited. etcd instead sorts each message separately, and continues after the last key of each.
+/// visited. etcd instead sorts each message separately, and begins the next message after the previous message's last key.
 #[derive(Clone)]
 struct SortedStream(RangeRead);
 
@@ -396,7 +396,7 @@ enum Planned {
     Long { view: ReadView, rows: Rows, message: Message, planning: Option<Reserved> },
 }
 
-/// A tonic response that holds memory until it is sent.
+/// A tonic response that keeps its memory reservation until it is sent.
 pub(super) fn holding<T>(message: T, reserved: Option<Reserved>) -> Response<T> {
     let mut response = Response::new(message);
     if let Some(reserved) = reserved {
@@ -444,7 +444,7 @@ struct Chunks {
     header: ResponseHeader,
     request_bytes_max: usize,
     limit: i64,
-    /// The rest of the range; `None` after the last message.
+    /// The part of the range that was not sent yet. It is `None` after the last message.
     next: Option<RangeRequest>,
     chunk_keys: i64,
     sent: i64,

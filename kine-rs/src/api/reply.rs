@@ -1,11 +1,11 @@
-//! Encoded replies: made as a whole, or in pieces while the client reads them.
+//! Encodes replies, either in one step or in pieces while the client reads them.
 //!
-//! A [`Message`] is the shape of a reply: its exact length, and parts that are either bytes or key-values still to be loaded.
+//! A [`Message`] describes a reply: its exact length, and parts that are either bytes or key-values still to be loaded.
 //! It is encoded at once, or by [`Long`] piece by piece from a pinned view, so that a reply of any size takes the memory of a
-//! few pieces. Once the length of a message has been announced, either all of it is sent or the stream is reset.
-//! [`HeldReply`] is the reservation in the memory budget that a reply holds from its planning until its last byte is sent.
+//! few pieces. Once the length of a message has been announced, either the whole message is sent or the stream is reset.
+//! [`HeldReply`] is a reply's reservation in the memory budget. It lasts from the planning until the last byte is sent.
 //!
-//! `read` makes replies, `server` sends them.
+//! `read` builds the replies, and `server` sends them.
 
 use super::error::COMPACTED;
 use crate::backend::interface::ReadError;
@@ -35,7 +35,7 @@ pub const PIECE_BYTES: usize = 128 << 10;
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// Protobuf field number of `RangeResponse.kvs`.
 const KVS: u32 = 2;
-/// Bytes of one response that a connection may buffer before it stops taking more.
+/// The number of bytes of one response that a connection may buffer before it stops accepting more.
 pub const SEND_BUFFER_BYTES: usize = 256 << 10;
 /// Length of gRPC's header of a message.
 const HEADER_BYTES: usize = 5;
@@ -44,7 +44,7 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// The encoded reply to a call of the KV service.
 pub struct Encoded {
     pub body: Body,
-    /// Memory that the reply holds until it is sent. Small replies have none.
+    /// The memory reservation that the reply keeps until it is sent. Small replies have no reservation.
     pub held: Option<HeldReply>,
     pub outline: Outline,
 }
@@ -69,7 +69,7 @@ pub struct Outline {
 pub struct Counts {
     /// Key-values in the answer.
     pub returned: usize,
-    /// Keys in the range.
+    /// Number of all keys in the range, including those that were not returned.
     pub all: i64,
 }
 
@@ -138,7 +138,7 @@ impl Message {
         Message { len: bytes.len(), parts: VecDeque::from([Part::Bytes(bytes)]), ..Message::default() }
     }
 
-    /// The field `kvs` of a `RangeResponse`. Calls `seen` with every key.
+    /// Builds the field `kvs` of a `RangeResponse`. Calls `seen` with every key.
     pub fn key_values(versions: Versions, view: &ReadView, mut seen: impl FnMut(&[u8])) -> Self {
         let shown = versions.shown();
         let (mut len, mut value_bytes_max) = (0, 0);
@@ -152,8 +152,8 @@ impl Message {
         Message { len, parts, value_bytes_max, ..Message::default() }
     }
 
-    /// Encodes the whole message. `show` must load the values of the given versions, and pass each to its callback together with
-    /// the index of its version.
+    /// Encodes the whole message. `show` must load the values of the given key versions. It must pass each value to its callback,
+    /// together with that version's position in the slice.
     pub fn encode(
         self,
         view: &ReadView,
@@ -210,13 +210,13 @@ impl Message {
         check_len(self.len)
     }
 
-    /// The most memory that the message takes while it is written: the connection's buffer, the piece that fills that buffer, the
-    /// piece that waits for the connection, the next piece, and the values that the next piece is made of.
+    /// The most memory that the message takes while it is written. That is the connection's buffer, three pieces (one that fills
+    /// the buffer, one that waits for the connection, and the next one), and the values from which the next piece is built.
     pub fn writing_bytes(&self) -> usize {
         SEND_BUFFER_BYTES + 4 * PIECE_BYTES.max(self.value_bytes_max)
     }
 
-    /// Memory of the message before it is written: little, unless its key-values had to be sorted.
+    /// The memory that the message takes before it is written. It is small, unless the key-values had to be sorted.
     pub fn held_bytes(&self) -> usize {
         self.parts.iter().map(Part::held_bytes).sum()
     }
@@ -249,13 +249,13 @@ pub struct LongReply {
     pub view: ReadView,
     pub rows: Rows,
     pub messages: Box<dyn Iterator<Item = Message> + Send>,
-    /// Memory of the messages, if their key-values had to be sorted.
+    /// The reservation for the memory that the messages take if their key-values had to be sorted.
     pub _sorted: Option<Reserved>,
 }
 
 /// Protection of a reply's rows from compaction.
 pub enum Rows {
-    /// The rows stay until the reply is written.
+    /// The rows are pinned, so they are not removed until the reply is written.
     Pinned(Pin),
     /// The rows are pinned only while a message is built, so each message is built in one step. As in etcd, the reply ends with
     /// an error once this revision is compacted.
@@ -292,11 +292,11 @@ impl From<Failed> for Status {
 struct Writing {
     source: LongReply,
     parts: VecDeque<Part>,
-    /// Bytes of the current message that are still to come.
+    /// Bytes of the current message that are not written yet.
     left: usize,
     /// Length of the previous message, which the connection may still be sending.
     before: usize,
-    /// The reply's memory, kept while a thread works on it, even if the client has gone meanwhile.
+    /// The reply's memory reservation. It is kept while a thread builds a piece, even if the client has gone meanwhile.
     held: HeldReply,
 }
 
@@ -469,7 +469,7 @@ impl http_body::Body for Long {
     }
 }
 
-/// Memory that a reply holds until its last byte is sent.
+/// The memory reservation that a reply keeps until its last byte is sent.
 #[derive(Clone)]
 pub struct HeldReply(Arc<Lent>);
 
@@ -501,7 +501,7 @@ impl From<Reserved> for HeldReply {
 }
 
 impl HeldReply {
-    /// Wraps a piece for the connection. The piece counts until the connection drops it.
+    /// Wraps a piece for the connection. The piece counts as held by the connection until the connection drops it.
     pub fn lend(&self, bytes: Bytes) -> Bytes {
         self.0.out.fetch_add(1, Ordering::Relaxed);
         Bytes::from_owner(Piece { bytes, lent: self.0.clone() })

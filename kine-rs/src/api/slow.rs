@@ -1,4 +1,4 @@
-//! The log of slow requests on keys. Requests are measured here once they are answered.
+//! Logs slow requests of the KV service. Each request is examined here after it has been answered.
 //!
 //! The caller reads the clock before and after the request. A log line is formatted only if it is written. The field names are
 //! etcd's, because people search logs for them. A long reply counts as answered when it is planned, because the speed at which
@@ -156,7 +156,7 @@ impl Api {
         });
     }
 
-    /// Logs a slow read with the message for a slow apply, as etcd does. The driver logs all other slow applies.
+    /// Logs a slow read with the log message for a slowly applied request, as etcd does. The driver logs that message for writes.
     fn slow_read(
         &self,
         prefix: &str,
@@ -178,12 +178,12 @@ impl Api {
     }
 }
 
-/// Bytes of an answer; 0 for an error.
+/// The size of an answer in bytes, or 0 for an error.
 fn size(answer: &Result<Encoded, Status>) -> i64 {
     answer.as_ref().map_or(0, |answer| answer.outline.bytes as i64)
 }
 
-/// Keys in the ranges of an answer.
+/// The number of keys in the ranges of an answer.
 fn keys(answer: &Result<Encoded, Status>) -> i64 {
     answer.as_ref().map_or(0, |answer| answer.outline.ranges.iter().map(|counts| counts.all).sum())
 }

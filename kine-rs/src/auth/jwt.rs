@@ -1,4 +1,4 @@
-//! Signed tokens: every member that has the key can verify them, and none has to store them.
+//! Signed tokens (JWTs). Every member that has the key can verify them, so no member has to store them.
 //!
 //! A token carries the auth revision of its login. After any change of users or roles the token is refused as outdated, and the
 //! client logs in again. The signing methods and claims are etcd's. The key files are read only when the server starts.
@@ -19,7 +19,7 @@ pub const TTL_DEFAULT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtOptions {
-    /// RS, PS, ES or HS with 256, 384 or 512, or `EdDSA`.
+    /// The signing method: RS, PS, ES or HS followed by 256, 384 or 512, or else `EdDSA`.
     pub method: String,
     /// The public key alone is enough for a member that verifies tokens but does not sign them.
     pub public_key: Option<PathBuf>,
@@ -68,7 +68,7 @@ pub struct Jwt {
     ttl: Duration,
 }
 
-/// A family of methods with its hash.
+/// A family of signing methods, with its hash function.
 enum Method {
     Rsa(&'static dyn signature::RsaEncoding, &'static signature::RsaParameters),
     Ecdsa(&'static signature::EcdsaSigningAlgorithm, &'static signature::EcdsaVerificationAlgorithm),
@@ -151,7 +151,7 @@ impl Jwt {
         let (header, claims) = message.split_once('.')?;
         let decode = |part: &str| BASE64_URL_SAFE_NO_PAD.decode(part).ok();
         let json = |part: &str| serde_json::from_slice::<Value>(&decode(part)?).ok();
-        // The configuration decides on the method, never the token.
+        // Use the signing method from the configuration, never the method that the token names.
         let known = json(header)?.get("alg")?.as_str()? == self.method;
         if !known || !self.verifier.accepts(message.as_bytes(), &decode(signature)?) {
             return None;
@@ -213,7 +213,7 @@ impl Method {
         signer.map_err(|error| error.to_string())
     }
 
-    /// `None`: this method has no public keys.
+    /// Returns `None` if this signing method has no public keys.
     fn verifier(&self, key: Vec<u8>) -> Option<Verifier> {
         let algorithm: &'static dyn signature::VerificationAlgorithm = match self {
             Method::Rsa(_, parameters) => *parameters,

@@ -7,9 +7,9 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthOptions {
     pub tokens: Tokens,
-    /// Cost of hashing a new password, see `password`.
+    /// The bcrypt cost with which new passwords are hashed. See `password`.
     pub bcrypt_cost: u32,
-    /// Without a token the common name of the client's certificate is the user: etcd's `--client-cert-auth`.
+    /// If true, the common name of the client's certificate is the user of a request without a token (etcd's `--client-cert-auth`).
     pub certificate_names_user: bool,
 }
 
@@ -17,7 +17,7 @@ pub struct AuthOptions {
 pub enum Tokens {
     /// Random tokens, which only this process knows.
     Simple { ttl: Duration },
-    /// Signed tokens, which contain the user and the revision of the accounts.
+    /// Signed tokens, which contain the user's name and the auth revision.
     Jwt(JwtOptions),
 }
 

@@ -22,7 +22,7 @@ pub fn hash(password: &str, cost: u32) -> Result<String, HashError> {
     bcrypt::hash(password, cost).map_err(HashError::Bcrypt)
 }
 
-/// True if the hash belongs to this password. An empty hash belongs to no password.
+/// True if `hash` is the hash of this password. An empty hash matches no password.
 pub fn matches(password: &str, hash: &[u8]) -> bool {
     std::str::from_utf8(hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false))
 }
@@ -37,7 +37,7 @@ mod tests {
         assert!(matches("secret", hash.as_bytes()));
         assert!(!matches("Secret", hash.as_bytes()));
         assert!(!matches("", b""));
-        // A hash that another program made.
+        // This hash was made by another bcrypt implementation.
         assert!(matches("abc", b"$2a$06$If6bvum7DFjUnE9p2uDeDu0YHzrHM6tf.iqN8.yx.jNN1ILEf7h0i"));
     }
 

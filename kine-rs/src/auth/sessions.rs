@@ -1,8 +1,8 @@
-//! Logins with simple tokens: which user a token stands for, and until when.
+//! Logins with simple tokens: the user for which each token stands, and the time at which the token expires.
 //!
-//! Logins are kept only in memory, so a restart ends them. The state machine has no clock. So the driver adds and removes tokens
-//! here once the batch with that change is durable, and passes the time as an argument. A token expires when it has not been used
-//! for its time to live.
+//! Logins are kept only in memory, so a restart ends them. The state machine has no clock. So the driver adds or removes a token
+//! here once the batch with the login or its end is durable, and passes the time as an argument. A token expires when it has not
+//! been used for its time to live.
 
 use crate::batch::SessionChange;
 use std::collections::HashMap;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// etcd's default of `--auth-token-ttl`.
 pub const TTL_DEFAULT: Duration = Duration::from_secs(300);
-/// Expired tokens are not swept while the table has fewer tokens than this.
+/// Expired tokens are not removed while the table has fewer tokens than this.
 const SWEEP_MIN: usize = 1024;
 
 pub struct Sessions {

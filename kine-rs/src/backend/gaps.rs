@@ -1,8 +1,8 @@
-//! Stores whose rows lack past versions that compaction should have kept.
+//! Handles stores that lack past versions of keys, although compaction should have kept those versions.
 //!
 //! Older releases could omit such versions when they wrote a snapshot or sent their store to another member. The newest version
-//! of a key was never affected. Reads at a revision below a gap would miss keys, so they get the error for compacted revisions,
-//! which clients know how to handle.
+//! of a key was never affected. Reads at a revision below such a gap would miss keys, so they get the error for compacted
+//! revisions, which clients know how to handle.
 
 use crate::mvcc::State;
 

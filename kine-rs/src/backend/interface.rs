@@ -26,9 +26,10 @@ pub struct Ticket(pub u64);
 /// Callbacks through which a log reaches the store.
 #[derive(Clone)]
 pub struct Listener {
-    /// Makes the driver begin a turn soon, because there is something to report.
+    /// Makes the driver call `Log::begin` soon, because the log has something to report.
     pub wake: Arc<dyn Fn() + Send + Sync>,
-    /// Answers the linearizable reads up to this number. The state that they need must already be published.
+    /// Answers the linearizable reads whose numbers (see `ReadOrder::ask`) go up to this number. The state that those reads need
+    /// must already be published.
     pub readable: Arc<dyn Fn(u64) + Send + Sync>,
     /// Returns the log index of the newest published state.
     pub published: Arc<dyn Fn() -> u64 + Send + Sync>,
@@ -40,8 +41,8 @@ pub struct Listener {
     pub is_stopping: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
-/// A request from another member of the store. If it is dropped without an answer, its sender learns that the outcome is
-/// unknown.
+/// A request from another member of the store. If the request is dropped without an answer, its sender learns that the
+/// outcome is unknown.
 pub struct PeerRequest {
     pub body: Bytes,
     pub answer: Box<dyn FnOnce(Bytes) + Send>,
@@ -65,7 +66,7 @@ pub trait ReadOrder: Send + Sync {
         None
     }
 
-    /// The size of the store, if it is known without the driver, which may be waiting for a database.
+    /// The size of the store, if it can be found without asking the driver. The driver may be waiting for a database.
     #[doc(hidden)]
     fn allocated(&self) -> Option<u64> {
         None
@@ -77,7 +78,8 @@ pub trait ReadOrder: Send + Sync {
 #[error("the database cannot be reached")]
 pub struct Unreachable;
 
-/// Deadlines of leases that clients can renew through several processes, measured by a clock that those processes share.
+/// The deadlines of leases, for a store whose clients can renew a lease through several processes. The deadlines are measured
+/// by a clock that those processes share.
 pub trait Deadlines: Send + Sync {
     /// Renews a lease. Returns false if the lease has ended.
     fn renew(&self, id: i64, ttl_seconds: i64) -> BoxFuture<'static, Result<bool, Unreachable>>;
@@ -94,7 +96,7 @@ pub const BATCHES_IN_FLIGHT_MAX: usize = 8;
 
 /// Orders batches and makes them durable.
 pub trait Log: Send {
-    /// Called once, before the first turn.
+    /// Called once, before the first call of `begin`.
     fn listen(&mut self, _listener: Listener) {}
 
     /// The term in which this process may append. `None` means that batches simply use the term of the state.
@@ -102,7 +104,7 @@ pub trait Log: Send {
         None
     }
 
-    /// The level (`batch::LEVEL`) of the kinds of records that every process with this log knows.
+    /// The format level (`batch::LEVEL`) whose kinds of records every process on this log can read.
     fn level(&self) -> u32 {
         LEVEL
     }
@@ -123,12 +125,12 @@ pub trait Log: Send {
         BATCHES_IN_FLIGHT_MAX
     }
 
-    /// Begins a turn of the driver. First reports the events since the previous turn. If it returns `Ok`, no other process
-    /// appends until the turn ends with the next call of `append` or `begin`.
+    /// Begins a turn of the driver, which is one pass that produces one batch. First reports the events since the previous turn.
+    /// After `Ok`, no other process appends until the turn ends with the next call of `append` or `begin`.
     fn begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), NotNow>;
 
-    /// Appends a batch. It is also called with a batch that changes nothing, whose success proves that this process may still
-    /// order batches. `Durable` means that the batch survives a power cut.
+    /// Appends a batch. The driver also calls this with a batch that changes nothing, because its success proves that this process
+    /// may still order batches. `Durable` means that the batch survives a power cut.
     fn append(&mut self, batch: &Arc<Batch>) -> Result<Appended, CommitError>;
 }
 
@@ -136,13 +138,13 @@ pub trait Log: Send {
 pub enum Event {
     /// Another process appended a batch. It is durable, and its rows can be read.
     Absorb { index: u64, batch: Arc<Batch> },
-    /// The batch of the ticket is durable, and so are all before it. Its rows can be read.
+    /// The batch with this ticket is durable, and so are all earlier batches. Its rows can be read.
     Durable { index: u64, ticket: Ticket },
-    /// The batch of the ticket and all after it will never take effect.
+    /// The batch with this ticket and all later batches will never take effect.
     Lost(Ticket),
     /// The outcome of the ticket's batch is unknown: it may or may not have taken effect.
     Unresolved(Ticket),
-    /// The linearizable reads up to this number can be answered.
+    /// The linearizable reads whose numbers go up to this number can be answered.
     Readable(u64),
     /// The whole store was replaced by a newer one. No batch is in flight.
     Replaced(Box<State>),
@@ -168,7 +170,7 @@ pub enum CommitError {
     /// Nothing of the batch was stored, because the store is stopping while another program holds the database's lock.
     #[error("the store stops while another program holds the lock of the database")]
     Stopping,
-    /// Content of the disk is unknown after a failed write or fsync: the process must stop.
+    /// The content of the disk is unknown after a failed write or fsync, so the process must stop.
     #[error("the database could not be written: {0}")]
     Fatal(String),
 }
@@ -188,8 +190,8 @@ pub type Defragmentation = BoxFuture<'static, Result<Size, DefragmentError>>;
 #[error("unused space was not freed: {0}")]
 pub struct DefragmentError(pub String);
 
-/// The stored rows, as seen by the thread that writes them. No method changes the store's logical content, so none needs an
-/// fsync.
+/// The stored rows, as seen by the thread that writes them. No method changes the store's logical content, so no method needs
+/// an fsync.
 pub trait Rows: Send {
     fn load(&mut self, versions: &[Version]) -> Result<Vec<Bytes>, ReadError>;
     /// Removes rows, ignoring those that are already gone. `locations` must be in ascending order.
@@ -217,7 +219,7 @@ pub trait Rows: Send {
     fn size(&self) -> Size;
 }
 
-/// A backend's storage for images of its index.
+/// A backend's storage for images of its index, which are copies from which a start can load the index quickly.
 pub trait ImageStore: Send {
     /// Writes an image and makes it durable, so that `Rows::name_image` can record its id. Fails early once `cancelled` is set.
     fn write(&mut self, state: &State, cancelled: &AtomicBool) -> io::Result<ImageId>;
@@ -227,10 +229,10 @@ pub trait ImageStore: Send {
     fn discard(&mut self) -> io::Result<()>;
 }
 
-/// The images of a backend that was opened.
+/// The index images of a backend that was opened.
 pub struct Images {
     pub store: Box<dyn ImageStore>,
-    /// The first location after the image from which the state was read. `None` if no image was used.
+    /// The location of the first row that the loaded image does not cover. `None` if the state was not read from an image.
     pub covered: Option<Location>,
 }
 
@@ -257,8 +259,8 @@ pub trait RowReader: Send + Sync {
     fn load(&self, versions: &[Version]) -> Result<Vec<Bytes>, ReadError> {
         copied(versions.len(), |each| self.visit(versions, each))
     }
-    /// Calls `each` for up to `rows_max` rows, starting with the first row at or above `from`. Stops soon after their values
-    /// exceed `bytes_max`.
+    /// Calls `each` for up to `rows_max` rows, starting with the first row at or above `from`. Stops soon after the total size of
+    /// their values exceeds `bytes_max`.
     fn visit_rows(
         &self,
         from: ScanFrom,

@@ -2,8 +2,8 @@
 //! conversions use it.
 //!
 //! Compacted rows are left out, because they can disappear during the pass: the pass might copy a value and then miss the
-//! deletion that follows it. At its end, the pass compares the number and the hash of its rows with the index, so a copy either
-//! is complete or fails.
+//! deletion that follows it. At its end, the pass compares the number and the hash of its rows with the index. So a copy of the
+//! store is either complete or fails with an error.
 
 use super::interface::{ReadError, RowReader, ScanFrom};
 use crate::batch::{Location, Row, RowRef, Version};
@@ -12,7 +12,7 @@ use crate::threshold::Threshold;
 
 /// Rows that are read at a time.
 pub const PIECE_ROWS_MAX: Threshold = Threshold::new(2000, 16);
-/// Bytes of values that are read at a time, where the caller has no bound of its own.
+/// Bytes of values that are read at a time, unless the caller has a limit of its own.
 pub const PIECE_BYTES_MAX: usize = 4 << 20;
 
 /// The position of a pass. Every call must get the same view, and the caller must keep that view's rows from being removed.
@@ -23,8 +23,8 @@ pub struct KeptRows {
 }
 
 impl KeptRows {
-    /// Reads the next piece of rows, and calls `each` for those that compaction keeps (possibly none). Returns false if no
-    /// piece was left.
+    /// Reads the next group of rows, and calls `each` for those rows that compaction keeps (possibly none). Returns false if no
+    /// rows were left to read.
     pub fn visit(
         &mut self,
         view: &State,
@@ -49,7 +49,7 @@ impl KeptRows {
         Ok(read > 0)
     }
 
-    /// Like `visit`, but returns copies of the rows, or `None` if no piece was left.
+    /// Like `visit`, but returns copies of the rows, or `None` if no rows were left to read.
     pub fn next(
         &mut self,
         view: &State,
@@ -84,7 +84,7 @@ impl Tally {
         (self.rows, self.sum) = (self.rows + 1, self.sum.wrapping_add(hash));
     }
 
-    /// Adds the fields of a row that the index also knows, for `compare`. Only the length of the value is used.
+    /// Adds a row for `compare`, using only the fields that the index also has. Of the value, only the length is used.
     pub fn add_row(&mut self, row: &RowRef<'_>) {
         self.add_version(row.key, &Version { value_len: row.value.len() as u32, ..row.version });
     }

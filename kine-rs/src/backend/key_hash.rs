@@ -17,12 +17,12 @@ const BUCKET: &[u8] = b"key";
 pub struct Hasher<'a> {
     state: &'a State,
     upto: i64,
-    /// True if no key is live at `upto`, so that compaction would keep nothing. etcd then skips none of the rows that it still
-    /// stores.
+    /// True if no key exists at revision `upto`, so that compaction would keep nothing. In that case etcd hashes all rows that it
+    /// still stores.
     empty: bool,
     crc: u32,
     buffer: Vec<u8>,
-    /// Tally of the rows seen so far that the index lists.
+    /// The count and hash of the rows that were added so far and that the index also lists.
     taken: Tally,
 }
 
@@ -65,7 +65,7 @@ impl<'a> Hasher<'a> {
         true
     }
 
-    /// True if etcd would still store a row at or below the compact revision, and count it.
+    /// True if etcd would still store this row, which is at or below the compact revision, and would include it in the hash.
     fn survives_compaction(&self, row: &RowRef<'_>) -> bool {
         let is_visible_at = |revision| {
             self.state

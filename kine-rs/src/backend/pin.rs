@@ -5,14 +5,14 @@
 //! were compacted since it began.
 //!
 //! A reader takes a pin first and loads its view afterwards. The driver first reads the published compact revision and then
-//! looks at the pins, so it cannot miss a pin whose view needs a row. If the driver has to wait for a pin, it is woken when
-//! that pin ends. A reader that is idle for too long, or takes too long in total, loses its pin and gets an error.
+//! looks at the pins, so it cannot miss a pin whose view needs a row. If the driver has to wait for a pin, the driver is woken
+//! when that pin ends. A reader that is idle for too long, or takes too long in total, loses its pin and gets an error.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// Time after which an untouched pin ends.
+/// A pin expires if its holder does not call `touch` for this long.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 pub struct Pin {
@@ -21,15 +21,15 @@ pub struct Pin {
 }
 
 struct Used {
-    /// Rows that are visible at or above this revision stay.
+    /// Rows that are visible at or above this revision are not removed.
     compact_revision: i64,
-    /// The last use; `None` once the pin is lost.
+    /// The time of the last use. It is `None` once the pin has expired or was dropped.
     last: Option<Instant>,
     /// The time at which the pin expires even if it is still used.
     until: Option<Instant>,
 }
 
-/// The pin was left untouched or was held for too long: rows of the view may be gone.
+/// The pin has expired, because it was idle or was held for too long. Rows of the reader's view may have been removed.
 #[derive(Debug, thiserror::Error)]
 #[error("the data was read too slowly: the reader paused for {} seconds, or took too long in total", IDLE_MAX.as_secs())]
 pub struct PinLost;
@@ -58,7 +58,7 @@ pub struct Pins(Arc<Held>);
 #[derive(Default)]
 struct Held {
     all: Mutex<Vec<Weak<Mutex<Used>>>>,
-    /// The driver has rows that wait for a pin to end.
+    /// True if the driver is waiting for a pin to end, so that it can remove rows.
     awaited: AtomicBool,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }

@@ -4,11 +4,11 @@
 //! A batch is *final* once raft has committed it. It is then written to the row files, together with its position in the log.
 //! The files are not synced for each batch: after a power cut the log still has the missing batches, because it purges only
 //! entries that are synced in the row files (`RowWriter::synced`). The driver evaluates commands only on the leader. On other
-//! members it absorbs the batches that the leader has evaluated.
+//! members, the driver applies ("absorbs") the batches that the leader has evaluated.
 //!
 //! A final batch cannot be refused. So a leader whose disk is nearly full hands the leadership to a member that has space. If
 //! no member has space, the leader refuses new values early enough that the batches in flight still fit. If a batch does not
-//! fit all the same, it waits in the log, and the driver continues without it.
+//! fit all the same, the batch waits in the log, and the driver continues without it.
 
 pub(super) mod continuation;
 pub(super) mod data_dir;
@@ -52,18 +52,17 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use transfer::Incoming;
 
-/// Limit on the log entries that are stored with one commit record. So many arrive together only while this member catches
-/// up.
+/// Limit on the log entries that are stored with one commit record. The limit is reached only while this member catches up.
 const STORED_TOGETHER_MAX: usize = 256;
-/// Payload bytes after which the log is told what has been applied. Reports are spaced out because each wakes the log's
-/// thread.
+/// The log is told which entries have been applied only after this many payload bytes, because each such report wakes the
+/// log's thread.
 const REPORTED_BYTES_MIN: usize = raftstore::UNAPPLIED_BYTES_MAX / 256;
 
 /// A disk with less free space than this counts as full. The reserve is for batches in flight, batches from another leader,
 /// and the next file of the log.
 const SPACE_KEPT_BYTES: u64 = 64 << 20;
-/// A leader with a full disk still accepts new values while this much is free, so that writes continue until another member
-/// leads.
+/// A leader whose disk counts as full still accepts new values while this much space is free, so that writes continue until
+/// another member leads.
 const SPACE_TO_HAND_OVER_BYTES: u64 = 32 << 20;
 /// Free space beyond `SPACE_KEPT_BYTES` that a full disk must have before it no longer counts as full.
 const SPACE_REGAINED_BYTES: u64 = 8 << 20;
@@ -77,7 +76,7 @@ struct Replicated {
     log_dir: PathBuf,
     removal: Option<Removal>,
     options: rowfiles::Options,
-    /// `None` only while the rows are replaced.
+    /// `None` only while the rows are being replaced by a store from another member.
     rows: Option<RowWriter>,
     files: Arc<RowFiles>,
     role: Role,
@@ -87,15 +86,15 @@ struct Replicated {
     /// The term that is reported in replies to clients.
     term: Term,
     metrics: Arc<Members>,
-    /// The end of the history so far, which the next final batch must continue.
+    /// The revision, next location and checksum at the end of the history so far. The next committed batch must continue from here.
     link: Link,
-    /// Batches that were appended here and whose outcome is not known yet, each with the link after it.
+    /// Batches that this member has appended and whose outcome is not known yet, each with the end of the history after it.
     appended: VecDeque<(raftstore::Ticket, Arc<Batch>, Link)>,
     /// Events from the log that are queued behind the batches in `unstored`.
     events: VecDeque<raftstore::Event>,
-    /// Final batches that are not stored yet. They stay only while the disk has no space for them.
+    /// Committed batches that are not in the row files yet. They stay here only while the disk has no space for them.
     unstored: Vec<Final>,
-    /// Payload bytes that the log has delivered since it was last told what has been applied.
+    /// Payload bytes that the log has delivered since this member last reported which entries it has applied.
     unreported_bytes: usize,
     /// The disk is full, or nearly.
     is_full: bool,
@@ -108,13 +107,13 @@ struct Replicated {
     is_forced: bool,
     /// After such a forced start, the member has skipped a log entry that belongs to another history.
     has_skipped: bool,
-    /// The last turn has replaced data that differed from the majority's.
+    /// True if the driver's last turn has replaced this member's data, because the data differed from the majority's.
     is_repaired: bool,
     /// There is no other member.
     is_alone: bool,
-    /// This member's level, which says which kinds of records it knows.
+    /// This member's format level, which says which kinds of stored records it can read.
     own_level: u32,
-    /// The lowest level among all members.
+    /// The lowest format level among all members.
     level: u32,
 }
 
@@ -133,12 +132,12 @@ impl Replicated {
 
     fn know(&mut self, membership: &Membership) {
         self.is_alone = membership.members.len() == 1;
-        // Every release knows level 1. A member that was just added has not reported its level yet.
+        // Use at least level 1, which every release can read. A member that was just added has not reported its level yet.
         self.level = membership.level().max(1);
     }
 
-    /// Stores the final batches in `unstored`, and reports each as `Durable` if this member appended it, or else as `Absorb`.
-    /// Returns false if the disk has no space for them.
+    /// Stores the committed batches in `unstored`. Reports each batch as `Durable` if this member appended it, and otherwise as
+    /// `Absorb`. Returns false if the disk has no space for the batches.
     fn store(&mut self, report: &mut dyn FnMut(Event)) -> bool {
         let Some(last) = self.unstored.last() else { return true };
         let applied = last.applied;
@@ -175,8 +174,8 @@ impl Replicated {
         !self.unstored.is_empty() || self.group.is_stalled()
     }
 
-    /// Records whether the disk is full. A member with a full disk leaves the leadership to a member with space, if there is
-    /// one.
+    /// Records whether the disk is full. A member with a full disk leaves the leadership to a member with free space, if such a
+    /// member exists.
     fn set_full(&mut self, is_full: bool) {
         self.is_full = is_full;
         self.group.set_full(is_full);
@@ -239,16 +238,16 @@ impl Log for Replicated {
         Some(raftstore::log::ENTRY_BYTES_MAX)
     }
 
-    /// A lone member has only one batch in flight. Its log syncs batches one after the other, so more would gain nothing. This
-    /// way, all commands that arrive during a sync share the next batch and its fixed cost.
+    /// A lone member has only one batch in flight. Its log syncs batches one after the other, so more batches would gain nothing.
+    /// With one batch, all commands that arrive during a sync share the next batch and its fixed cost.
     fn in_flight_max(&self) -> usize {
         let most = if self.is_alone { 1 } else { BATCHES_IN_FLIGHT_MAX };
-        // Allow one more while a batch waits for space, so that later commands are refused at once.
+        // Allow one more batch while a batch waits for disk space, so that later commands are refused at once.
         if self.is_stuck() { most + 1 } else { most }
     }
 
     fn begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), NotNow> {
-        // Now the published state has every batch that was stored.
+        // When a turn begins, the published state has every batch that was stored.
         let mailbox = self.mailbox.clone();
         mailbox.pulse.turn();
         if std::mem::take(&mut self.is_repaired) {
@@ -312,8 +311,8 @@ impl Replicated {
                 return false;
             }
             let Some(event) = self.events.pop_front() else { return true };
-            // If we appended a batch after losing the leadership, the log reports it as lost only after the next leader's
-            // batches. The driver must learn of the loss before it absorbs those.
+            // If this member appended a batch after losing the leadership, the log reports that batch as lost only after the next
+            // leader's batches. The driver must learn of the loss before it applies the next leader's batches.
             if let raftstore::Event::Committed { entry: CommittedEntry::Other(_), .. }
             | raftstore::Event::Install(_) = event
                 && let Some(&(first, ..)) = self.appended.front()
@@ -336,7 +335,7 @@ impl Replicated {
                     self.unstored.push(Final { applied: Applied { index, term }, batch, ticket });
                 }
                 raftstore::Event::Lost(ticket) => {
-                    // The driver gives up all later batches along with this one, so ignore the log's own reports for them.
+                    // The driver gives up all later batches along with this one, so ignore the log's own reports for those batches.
                     let lost = self.appended.partition_point(|(appended, ..)| *appended < ticket);
                     if self.appended.get(lost).is_some_and(|(appended, ..)| *appended == ticket) {
                         self.appended.truncate(lost);
@@ -368,7 +367,7 @@ impl Replicated {
         }
     }
 
-    /// Decodes a batch from another leader. The process exits if the batch belongs to another history.
+    /// Decodes a batch from another leader. The process exits if the batch does not continue this member's history.
     fn follow(&mut self, index: u64, bytes: Bytes) -> Batch {
         self.unreported_bytes += bytes.len();
         let decoded = Batch::decode_linked(bytes.clone(), self.own_level);
@@ -395,19 +394,19 @@ impl Replicated {
         batch
     }
 
-    /// Processes the events that need not wait for a batch that does not fit on the disk.
+    /// While a batch waits for disk space, processes those events that do not depend on the batch.
     fn go_on_without_space(&mut self, report: &mut dyn FnMut(Event)) {
         let roles = self.events.iter().rev().find_map(|event| match event {
             raftstore::Event::Role(role) => Some(role.clone()),
             _ => None,
         });
         match roles {
-            // A member leads only once it has stored all earlier batches.
+            // A member may act as the leader only after it has stored all earlier batches.
             Some(Role::Leader(Leadership { term, .. })) => self.take_role(Role::NoLeader { term }),
             Some(role) => self.take_role(role),
             None => {}
         }
-        // On a lone member, no client has seen the effects of its own waiting batches, so reads need not wait for them.
+        // If a lone member has appended all waiting batches itself, no client has seen their effects, so reads need not wait.
         if self.is_alone && self.unstored.iter().all(|one| one.ticket.is_some()) {
             self.events.retain(|event| match event {
                 raftstore::Event::Readable { ticket, .. } => {

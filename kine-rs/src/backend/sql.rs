@@ -1,11 +1,11 @@
 //! A store in a PostgreSQL or MySQL database that several processes write to at once. `docs/internals/formats/sql-tables.md`
 //! describes its tables.
 //!
-//! The table `kine_batches` defines the order of batches. A batch names its predecessor, and is stored with its rows by one
-//! statement, which does nothing if another process has appended in the meantime. So this process evaluates commands on the
-//! state that it knows, and needs one round trip while no other process writes. If another process was faster, this process is
-//! *outrun*: it absorbs the other batches, and then gets a `turn` of at most two seconds in which the others wait. Data that
-//! would take longer to send goes before the turn (`link`) or after it (`tombstones`).
+//! The table `kine_batches` defines the order of batches. A batch names its predecessor. One statement stores the batch with its
+//! rows, and does nothing if another process has appended in the meantime. So this process evaluates commands on the state that
+//! it knows, and needs one round trip while no other process writes. If another process was faster, this process is *outrun*.
+//! It then applies the other process's batches, and gets a `turn` of at most two seconds in which the other processes wait.
+//! Data that would take longer than a turn to send is sent before the turn (`link`) or after it (`tombstones`).
 //!
 //! The driver's thread has its own connection (`turns`). In the background, `follow` watches for batches of other processes and
 //! answers linearizable reads, `leases` keeps lease deadlines, `tend` does periodic maintenance, `rivals` detects a second
@@ -62,7 +62,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Handle, Runtime};
 use turns::Turns;
 
-/// How long a starting process waits for an unreachable database. kine waits equally long.
+/// How long a starting process waits for an unreachable database. The Go kine waits equally long.
 const START_MAX: Duration = Duration::from_secs(300);
 /// Pause before a failed connection is tried again.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
@@ -72,7 +72,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq)]
 pub struct Options {
     pub address: Address,
-    /// Updated while the store is opened and while it runs.
+    /// The health of the database connection. It is updated while the store is being opened and while it runs.
     pub health: Health,
 }
 
@@ -89,7 +89,7 @@ impl Options {
         connection::quick(&self.address, connection.run(probe.to_owned())).await
     }
 
-    /// Drops the tables of a store that no process has open. The table that keeps Go kines out stays.
+    /// Drops the tables of a store that no process has open. The placeholder table `kine`, which blocks the Go kine, is kept.
     #[doc(hidden)]
     pub async fn drop_store(&self) -> Result<(), Failure> {
         let mut connection = schema::connect(&self.address).await?;
@@ -223,7 +223,8 @@ async fn start(address: &Address, health: &Health) -> Result<Started, Failure> {
         let attempt = async {
             let mut connection = first_connection(address).await?;
             rivals.find(address).await.map_err(|rivalry| {
-                // This process may have missed the failover, so its own last batch is no evidence.
+                // Require the newest batch that any of the servers has. This process may have missed the failover, so its own last batch
+                // does not show which server is current.
                 last_batch::raise_floor(address, rivalry.cluster_id, rivalry.furthest);
                 rivalry.failure
             })?;

@@ -58,7 +58,7 @@ const FORMAT: i64 = 2;
 /// file.
 const VALUE_BYTES_MAX: i32 = 64 << 20;
 
-/// Removes a database that no process has open, with the files that go with it.
+/// Removes a database that no process has open, with its accompanying files.
 pub(super) fn remove(database: &Path) -> std::io::Result<()> {
     // Remove the database file last, because the other files are meaningless without it.
     remove_companions(database)?;
@@ -66,7 +66,7 @@ pub(super) fn remove(database: &Path) -> std::io::Result<()> {
     sync_directory(directory_of(database))
 }
 
-/// Removes the files that go with a database.
+/// Removes the files that accompany a database file, such as its WAL.
 fn remove_companions(database: &Path) -> std::io::Result<()> {
     let suffixes = [".index", ".index.new", "-journal", "-shm", "-wal"];
     suffixes.iter().try_for_each(|suffix| remove_file(&beside(database, suffix)))

@@ -1,7 +1,7 @@
 //! The count and checksum of everything in a store. A conversion uses them to compare its copy with the source before it
 //! removes the source.
 //!
-//! Locations are left out: some copies renumber them.
+//! The checksum leaves out the locations of rows, because some copies renumber the rows.
 
 use super::interface::{ReadError, RowReader};
 use super::kept::{KeptRows, PIECE_BYTES_MAX};
@@ -18,7 +18,9 @@ pub struct Summary {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the copy differs from its source: {copy:?} instead of {original:?}. The source remains the store in use")]
+#[error(
+    "the copy differs from its source: {copy:?} instead of {original:?}. The source remains the store in use"
+)]
 pub struct CopyDiffers {
     original: Summary,
     copy: Summary,

@@ -1,7 +1,7 @@
 //! Turns arguments and environment variables into a `Config`. No file or socket is opened here.
 //!
-//! The flags of kine and of etcd have a file each. Spellings that Go's flag packages accept and clap doesn't are
-//! translated first. Called by `main`. Flags without effect are accepted, and listed in one warning.
+//! The flags of kine and of etcd have a file each. Spellings that Go's flag packages accept but clap does not are first
+//! translated to clap's spelling. Called by `main`. Flags without effect are accepted, and listed in one warning.
 
 pub mod duration;
 pub mod etcd;
@@ -10,7 +10,7 @@ pub mod snapshot;
 
 pub use duration::{parse_duration, parse_positive_duration};
 
-/// Rewrites `-name` as `--name`. Go's flag parsers treat both alike, and have no clusters of short flags.
+/// Rewrites `-name` as `--name`. Go's flag parsers treat both alike, and do not combine short flags as in `-abc`.
 pub fn double_dashes(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut verbatim = false;
     arguments

@@ -1,4 +1,4 @@
-//! Log lines: plain for people, JSON objects with the names that readers of kine's and etcd's logs expect.
+//! Log lines: plain text for people, or JSON objects with the field names that readers of kine's and etcd's logs expect.
 //!
 //! `init` is called once, by `main`. Logging never waits for a terminal or a pipe that is not read.
 
@@ -25,7 +25,7 @@ pub enum Style {
     Plain,
     /// One JSON object per line.
     Json(Names),
-    /// etcd's `console`: columns separated by tabs, the fields as an object.
+    /// etcd's format `console`: columns separated by tabs, with the fields as a JSON object.
     Console,
 }
 

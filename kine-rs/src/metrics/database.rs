@@ -1,5 +1,5 @@
-//! Metrics of a store in a PostgreSQL or MySQL database that several processes share. Statements are counted and timed with those
-//! of every backend, as `kine_sql_time_seconds`.
+//! Metrics of a store in a PostgreSQL or MySQL database that several processes share. Statements are counted and timed elsewhere,
+//! in the metric `kine_sql_time_seconds` that all backends have.
 
 use super::{counter, histogram, register};
 use prometheus::{Histogram, IntCounter, IntGauge, Registry};

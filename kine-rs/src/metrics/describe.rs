@@ -1,6 +1,6 @@
 //! Formats requests for the log, in protobuf's text format, with readable keys and with values replaced by their size.
 //!
-//! Values are left out, because they can be secret or long. Called only after a slow request, not while one is served.
+//! Values are left out, because they can be secret or long. This module is called only after a slow request has finished.
 
 use crate::apply::{Checkpoint, Command};
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -147,7 +147,7 @@ fn operation(RequestOp { request }: &RequestOp) -> String {
     }
 }
 
-/// Text of a command for the log. Accounts and logins are named without any detail.
+/// Text of a command for the log. For changes of accounts and for logins, the text has no details.
 pub fn command(command: &Command) -> String {
     match command {
         Command::Put(request) => format!("put:<{}>", put(request)),

@@ -37,12 +37,12 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// Limit on the client versions that get their own time series. Clients can report any text, and a series stays until the
-/// process ends.
+/// Limit on the client versions that get their own time series. Clients can report any text as their version, and a time series
+/// stays until the process ends.
 const VERSIONS_MAX: usize = 32;
 const VERSION_UNKNOWN: &str = "unknown";
 
-/// Counters for requests of clients that report one version.
+/// Counters for the requests of all clients that report the same version.
 #[derive(Clone)]
 pub struct OfVersion {
     unary: IntCounter,
@@ -171,7 +171,7 @@ impl Grpc {
         self.versions.find(version)
     }
 
-    /// Counts a stream of `api` whose next request could not be read, unless its client has gone.
+    /// Counts a failure to read the next request of a stream of `api`, unless the stream's client has gone.
     pub fn receive_failed(&self, api: &str, status: &Status) {
         // Only connection errors have a source, and those mean that the client has gone.
         if status.source().is_none() {
@@ -179,8 +179,8 @@ impl Grpc {
         }
     }
 
-    /// Creates a time series for every method and status code, because etcd has them all from the start. Called when metrics
-    /// are scraped.
+    /// Creates a time series for every method and status code, because etcd reports all these combinations from the start. Called
+    /// when metrics are scraped.
     pub fn name_all_codes(&self) {
         for method in self.methods.values() {
             for code in 0..CODES.len() as i32 {
@@ -213,7 +213,7 @@ impl Method {
         self.unary
     }
 
-    /// True for a unary method, except for those that read or write keys: these have log lines with more details.
+    /// True for a unary method, except for the methods that read or write keys. Those methods write more detailed log lines.
     pub fn is_unary_beside_keys(&self) -> bool {
         self.unary_beside_keys
     }
@@ -280,7 +280,7 @@ pub struct MessageCounter {
 }
 
 impl MessageCounter {
-    /// Counts the messages whose header ends in this piece; `begun` is called with the length of each.
+    /// Counts the messages whose header ends in this piece, and calls `begun` with the length of each such message.
     pub fn feed(&mut self, mut piece: &[u8], mut begun: impl FnMut(usize)) -> u64 {
         let mut messages = 0;
         while !piece.is_empty() {

@@ -40,7 +40,7 @@ pub struct Members {
     snapshots_received_seconds: HistogramVec,
     /// Changes of the leader that this member has seen, including its own elections.
     pub leader_changes: IntCounter,
-    /// Learners that became voters while this member led.
+    /// Learners that became voters while this member was the leader.
     pub promotions: IntCounter,
     /// Promotions that were refused, by reason.
     pub refused_promotions: IntCounterVec,

@@ -79,7 +79,7 @@ impl Kind {
 /// A histogram for each kind and outcome.
 struct Durations {
     family: HistogramVec,
-    /// Value of the label `version`, which precedes the kind, if the metric has that label.
+    /// Value of the label `version`, if the metric has that label. This label comes before the label for the kind.
     version: Option<&'static str>,
     cells: [[OnceLock<Histogram>; 2]; KINDS],
 }

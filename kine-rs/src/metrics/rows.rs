@@ -1,4 +1,4 @@
-//! Metrics of the accesses to a backend, and the log of slow ones. `store::measured` feeds them.
+//! Metrics of the accesses to a backend, and the log of slow accesses. `store::measured` reports the accesses.
 
 pub use crate::compat::metrics_rows::*;
 
@@ -67,7 +67,7 @@ impl Rows {
                 "Time to make a batch of commands durable",
                 DISK_BUCKETS,
             ),
-            // etcd syncs its log and its database; here one commit does both. Dashboards can use either metric.
+            // etcd syncs its log and its database separately. Here one commit does both, so dashboards can use either metric.
             fsync_seconds: histogram(
                 registry,
                 "etcd_disk_wal_fsync_duration_seconds",

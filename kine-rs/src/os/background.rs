@@ -11,8 +11,8 @@ use std::time::Duration;
 const FREED_BYTES: u64 = 4 << 20;
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Waits until a part of a file, which was just written, is on its way to the disk. A thread that writes much calls this after
-/// each small part: otherwise a commit may have to wait until the file system has written everything that it has gathered.
+/// Waits until a part of a file, which was just written, is on its way to the disk. A thread that writes a lot calls this after
+/// each small part. Otherwise a commit may have to wait until the file system has written all of its buffered data.
 pub fn write_out(file: &File, from: u64, len: u64) -> io::Result<()> {
     let flags =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;

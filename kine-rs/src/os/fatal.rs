@@ -6,7 +6,7 @@ use std::panic::PanicHookInfo;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once, PoisonError};
 
-/// The paths of the index images of all stores that this process has opened.
+/// The paths of the index images (saved copies of the index) of all stores that this process has opened.
 static IMAGES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Ends the process after a failure that leaves the content of the disk unknown. Only a restart reads the disk again.
@@ -14,7 +14,7 @@ pub fn stop_process(reason: &str) -> ! {
     console::stop_process("stopping: the store can no longer guarantee durability", reason)
 }
 
-/// Ends the process of a member that the others have removed.
+/// Ends the process because the other members have removed this member from the raft group.
 pub fn stop_removed_member() -> ! {
     console::stop_process(
         "stopping",
@@ -23,7 +23,7 @@ pub fn stop_removed_member() -> ! {
 }
 
 /// Installs a panic hook that ends the process when an invariant is broken. The hook first removes the index images, because they
-/// may have the same fault. The next start then builds the index from the rows.
+/// may have the same fault as the index in memory. The next start then builds the index from the rows.
 pub fn stop_at_broken_invariants() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -32,7 +32,8 @@ pub fn stop_at_broken_invariants() {
             if !is_broken_invariant(panic) {
                 return report(panic);
             }
-            // Go in reverse order of names, so that a new image is removed before the old image that it may be renamed to.
+            // A new image may be renamed to the old image's name meanwhile. So remove the new image first, by going in reverse name
+            // order.
             for image in IMAGES.lock().unwrap_or_else(PoisonError::into_inner).iter().rev() {
                 // The file may not exist.
                 std::fs::remove_file(image).ok();
@@ -49,7 +50,7 @@ pub fn note_image(path: &Path) {
     IMAGES.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned());
 }
 
-/// True for a failed check, and for any other panic within the index.
+/// True if the panic comes from a failed check of an invariant, or from anywhere in the code of the index.
 fn is_broken_invariant(panic: &PanicHookInfo<'_>) -> bool {
     panic.payload_as_str().is_some_and(|message| message.starts_with(BROKEN))
         || panic.location().is_some_and(|location| location.file().contains("/mvcc"))

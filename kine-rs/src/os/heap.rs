@@ -1,4 +1,4 @@
-//! Returns freed memory to the kernel. By itself glibc does so only at the end of a heap, so the process would
+//! Returns freed memory to the kernel. By itself glibc returns only free memory at the top of a heap, so the process would
 //! keep its peak size.
 
 use std::time::{Duration, Instant};

@@ -15,8 +15,8 @@ const IOPRIO_WHO_PROCESS: libc::c_int = 1;
 
 /// Raises the priority of the calling thread, once. Threads that it starts later do not inherit the priority.
 ///
-/// A serving thread with this priority passes writes on to the driver quickly, even on a busy machine. So reads don't wait
-/// behind them. It needs `CAP_SYS_NICE`. A priority that the operator has chosen for the process stays.
+/// A serving thread with this priority passes writes on to the driver quickly, even on a busy machine. So reads do not wait
+/// behind writes. Raising the priority needs `CAP_SYS_NICE`. If the operator has chosen a priority for the process, it is kept.
 pub fn serve_first(serving_nice: i32) {
     thread_local!(static IS_SET: Cell<bool> = const { Cell::new(false) });
     if IS_SET.replace(true) || serving_nice >= 0 {

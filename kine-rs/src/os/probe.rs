@@ -1,4 +1,4 @@
-//! Finds out whether a disk still completes writes, for health checks of a store that has had nothing to write.
+//! Finds out whether a disk still completes writes. Health checks need this when the store has had nothing to write.
 
 use std::fs::File;
 use std::io;

@@ -12,7 +12,8 @@ pub struct Space {
 }
 
 impl Space {
-    /// The space on the disk of a directory. Returns `None` if it cannot be read, in which case only a write reveals a full disk.
+    /// The space on the disk of a directory. Returns `None` if the space cannot be determined. A full disk is then noticed only when
+    /// a write fails.
     pub fn at(dir: &Path) -> Option<Space> {
         let space = statvfs(dir).ok()?;
         // Some file systems reserve blocks for root.

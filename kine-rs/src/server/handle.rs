@@ -1,4 +1,5 @@
-//! Access to a running server for the program that embeds it. That program uses it to replace one store with another.
+//! Access to a running server for the program that embeds the server. The program uses this access to replace one store with
+//! another.
 
 use super::catch_up;
 use super::listen::accept::Accept;
@@ -11,8 +12,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Interval at which watches are ended during a shutdown. It is repeated because a client can begin new watches until it learns
-/// that its connection is closing.
+/// Interval at which all watches are ended during a shutdown. Ending them once is not enough, because a client can begin new
+/// watches until it learns that its connection is closing.
 const END_WATCHES_EVERY: Duration = Duration::from_millis(50);
 
 pub struct Handle {

@@ -32,7 +32,7 @@ struct Releases<'a> {
     storage: &'a str,
 }
 
-/// A member in the list that members send each other.
+/// An entry in the member list that members send each other.
 #[derive(serde::Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Member<'a> {
@@ -46,7 +46,7 @@ struct Member<'a> {
     client_urls: &'a [String],
 }
 
-/// Answers the client paths that do not belong to the gateway.
+/// Answers the client paths that do not belong to the JSON gateway.
 pub async fn plain(api: &Api, request: &Request<()>) -> Response<Body> {
     match request.uri().path() {
         "/version" => get(request).unwrap_or_else(|| releases(api)),
@@ -118,13 +118,13 @@ fn releases(api: &Api) -> Response<Body> {
     answer(StatusCode::OK, JSON, serde_json::to_string(&releases).expect("texts can be written as JSON"))
 }
 
-/// The body of `/debug/vars`. It has the only one of etcd's variables that is neither secret nor about Go.
+/// The body of `/debug/vars`. It has only the limit of open files, because etcd's other variables are secret or are about Go.
 fn variables() -> String {
     let limit = getrlimit(Resource::Nofile).current;
     serde_json::json!({ "file_descriptor_limit": limit }).to_string()
 }
 
-/// Reports each member's position in the log. etcd has no such path, so its clients ask each member.
+/// Reports each member's position in the raft log. etcd has no such path, so etcd's clients must ask each member separately.
 async fn members_progress(api: &Api) -> Response<Body> {
     if api.store.group().is_none() {
         return text(StatusCode::NOT_FOUND, "this store has one member\n");

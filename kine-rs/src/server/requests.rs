@@ -19,7 +19,7 @@ pub type All = Arc<AtomicUsize>;
 pub struct Connection {
     all: All,
     requests: AtomicUsize,
-    /// Number of its responses that hold memory of the budget for replies.
+    /// Number of this connection's responses that have reserved memory from the budget for replies.
     holding: AtomicUsize,
     /// True if no request has arrived since the last call of `is_idle`.
     unused: AtomicBool,
@@ -39,7 +39,7 @@ impl Connection {
         self.unused.swap(true, Ordering::Relaxed) && self.requests() == 0
     }
 
-    /// True if one of its responses holds memory of the budget.
+    /// True if one of this connection's responses has reserved memory from the budget for replies.
     pub fn is_holding(&self) -> bool {
         self.holding.load(Ordering::Relaxed) > 0
     }
@@ -53,7 +53,7 @@ impl Connection {
     }
 }
 
-/// A request that counts until this is dropped.
+/// Counts a request as in flight until this value is dropped.
 pub struct Admitted {
     connection: Arc<Connection>,
     holding: bool,

@@ -78,7 +78,7 @@ impl Router {
         }
     }
 
-    /// Answers plain HTTP of clients, after checking that they may use it.
+    /// Answers a client's plain HTTP request, after checking that the client may use plain HTTP.
     async fn client_http(&self, request: Request<Body>) -> Response<Body> {
         let asked = request.headers().clone();
         let to_gateway = self.http.gateway && is_gateway(request.uri().path());
@@ -126,8 +126,8 @@ impl hyper::service::Service<Request<Incoming>> for Router {
         match (is_grpc, self.serves) {
             (true, Serves::Everything | Serves::Grpc) => {
                 let mut request = request.map(Received::from);
-                // Only direct gRPC calls get the name, because the certificate of a gateway connection does not
-                // identify the caller.
+                // Only direct gRPC calls get the certificate's name. For a call through the JSON gateway, the connection's
+                // certificate does not identify the caller.
                 if let Some(name) = &self.services().client.certificate_name {
                     request.extensions_mut().insert(name.clone());
                 }

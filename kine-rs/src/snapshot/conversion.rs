@@ -2,8 +2,8 @@
 //! SQLite to a database server. It also copies a store for a restore.
 //!
 //! Invariant: whenever the process or the machine stops, either the member or the database is the complete store. The database
-//! is created under a temporary name. Then the directory of the log is renamed. From that moment on the database is the store,
-//! and `complete` replaces the member's rows with it. Nothing is removed before it has been compared with its copy.
+//! is created under a temporary name. Then the directory of the raft log is renamed. From that moment on the database is the store,
+//! and `complete` replaces the member's rows with the database. No data is removed before it has been compared with its copy.
 //! `controller` calls this module before it opens the datastore. The opposite conversion is `backend::raft::rowfiles::import`,
 //! which the first start of a member runs by itself.
 
@@ -62,7 +62,7 @@ impl From<SqliteError> for ConversionError {
 /// When the group has other members, or something can't be read or written. The store is still a member then.
 pub fn to_sqlite(member: &RaftOptions) -> Result<(), ConversionError> {
     let database = database_until_complete(member);
-    // Files of an earlier attempt, which was interrupted.
+    // Remove the files of an earlier attempt that was interrupted.
     for path in ["-wal", ""].map(|suffix| beside(&database, suffix)).into_iter().filter(|path| path.exists())
     {
         fs::remove_file(&path).map_err(|error| ConversionError::File { path, error })?;
@@ -127,8 +127,8 @@ pub fn to_server(database: &Path, server: SqlOptions) -> Result<(), ConversionEr
     Ok(())
 }
 
-/// Copies a whole store into a new database. The source may be a database of the Go kine, which is then taken over. The
-/// revision is raised as by [`Restore`](crate::snapshot::Restore). Blocks.
+/// Copies a whole store into a new database. The source may be a database of the Go kine, which is then converted to our format.
+/// `bump_revision` raises the revision as in [`Restore`](crate::snapshot::Restore). Blocks.
 ///
 /// # Errors
 /// When something can't be read or written. There is no new database then.
@@ -163,7 +163,7 @@ fn copy_open(store: &Store, filler: &mut Filler, bump_revision: u64) -> Result<S
     if members > 1 {
         return Err(ConversionError::Members(members));
     }
-    // Wait for a linearizable read, because right after a start the last changes are only in the log.
+    // Wait for a linearizable read, because right after a start the last changes are only in the raft log.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     runtime.map_err(ConversionError::Runtime)?.block_on(store.read(Freshness::Linearizable))?;
     let (view, pin) = store.pin(None);

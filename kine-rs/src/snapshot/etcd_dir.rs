@@ -1,9 +1,9 @@
 //! Creates a store from the data directory of a real etcd. The directory may come from an etcd that ran, or from
 //! `etcdutl snapshot restore`.
 //!
-//! Invariant: no acknowledged write is left behind. etcd writes its database (`member/snap/db`) some time after its log
-//! (`member/wal`), and brings it up to date when it is stopped properly. So the database is used only if it contains the last
-//! change in the log. Only `retire` changes the directory. Our `etcd` command and `controller` call this module.
+//! Invariant: no acknowledged write is lost. etcd writes its database (`member/snap/db`) some time after its log (`member/wal`),
+//! and brings the database up to date when etcd is stopped properly. So the database is used only if it contains the last change
+//! in the log. Only `retire` changes the directory. Our `etcd` command and `controller` call this module.
 
 use super::fields::{Field, Fields};
 use super::{Restore, RestoreError, Restored, restore};
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 const SNAP: &str = "member/snap";
 const RETIRED: &str = "member/snap.retired";
-/// Content of the file that takes the place of `SNAP`.
+/// Content of the file that `retire` puts in place of the directory `SNAP`.
 const NOTICE: &str = "the data of this etcd was taken over, and is outdated. To use it all the same, and lose every later write, \
                       replace the file member/snap by the directory member/snap.retired";
 
@@ -74,8 +74,8 @@ impl EtcdDir {
         })
     }
 
-    /// Prevents any etcd from starting in `dir`, by putting a file where etcd needs a directory. The data is kept. Calling it
-    /// again does no harm.
+    /// Prevents any etcd from starting in `dir`, by putting a file where etcd needs a directory. The data is kept. Calling this
+    /// function again does no harm.
     #[doc(hidden)]
     pub fn retire(dir: &Path) -> io::Result<()> {
         let snap = dir.join(SNAP);
@@ -94,7 +94,7 @@ impl EtcdDir {
         snap.is_file() || !snap.exists() && dir.join(RETIRED).exists()
     }
 
-    /// The directories with the data of a retired etcd.
+    /// The directories that hold an etcd's data after `retire`.
     #[doc(hidden)]
     pub fn retired_data(dir: &Path) -> Vec<PathBuf> {
         let all = ["member/wal", RETIRED].map(|name| dir.join(name));

@@ -25,10 +25,10 @@ use std::{io, thread};
 pub struct Restore {
     /// Use `Skipped` for a file that was copied from a data directory, because it has no digest.
     pub trailer: TrailerPolicy,
-    /// Raises the revision by this much and marks everything before as compacted, so that no client mistakes the restored store
-    /// for the one it knew. With 0, the revision and the compact revision stay as they are.
+    /// Raises the revision by this much and marks all earlier revisions as compacted, so that no client mistakes the restored store
+    /// for the original store. With 0, the revision and the compact revision stay as they are.
     pub bump_revision: u64,
-    /// Keep the snapshot's alarms, as etcdutl does. They belong to members that the new store doesn't have, and must be
+    /// Keep the snapshot's alarms, as etcdutl does. These alarms belong to members that the new store does not have, and must be
     /// disarmed by hand.
     pub keeps_alarms: bool,
 }
@@ -85,7 +85,7 @@ pub fn restore(
     restore_with(source, endpoint, how, &mut std::iter::empty())
 }
 
-/// A revision after a snapshot, as a watch of all keys has seen it.
+/// One revision that is newer than a snapshot, as a watch of all keys has reported it.
 pub struct Later {
     pub events: Vec<Event>,
     /// The granted TTL in seconds of each lease that the events refer to, by lease id.
@@ -100,7 +100,7 @@ pub fn restore_with(
     later: &mut dyn Iterator<Item = io::Result<Later>>,
 ) -> Result<Restored, RestoreError> {
     thread::scope(|scope| {
-        // Verify the digest in parallel, because that takes as long as writing the database. The database is discarded if
+        // Verify the digest in parallel, because verifying takes as long as writing the database. The database is discarded if
         // the digest is wrong.
         let checking = scope.spawn(|| match how.trailer {
             TrailerPolicy::Required => verify_trailer(&source).map(drop),
@@ -129,7 +129,7 @@ fn fill(
     let mut records = snapshot.records();
     while let Some(record) = records.next()? {
         restored.revision = record.key.main.max(1);
-        // A record without a value only says that its revision was reached.
+        // A record without a value is not a row. It only shows that the store had reached the record's revision.
         if !record.value.is_empty() {
             filler.row(row(record)?)?;
             restored.rows += 1;

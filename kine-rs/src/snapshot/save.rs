@@ -26,8 +26,8 @@ pub struct Arriving {
 }
 
 impl Arriving {
-    /// Requests a snapshot from the store at this Unix socket. A real etcd announces a different length, so call `measure` for
-    /// its snapshots.
+    /// Requests a snapshot from the store at this Unix socket. A real etcd announces the snapshot's length differently from our
+    /// store, so call `measure` for a snapshot from a real etcd.
     pub fn from_socket(socket: &Path) -> io::Result<Arriving> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let begin = async {
@@ -61,8 +61,8 @@ impl Arriving {
         Ok(())
     }
 
-    /// The snapshot's revision. A real etcd and earlier releases do not send it, so for them it is `None` until `measure` is
-    /// called.
+    /// The snapshot's revision. A real etcd and our earlier releases do not send the revision, so with those servers this is `None`
+    /// until `measure` is called.
     pub fn revision(&self) -> Option<i64> {
         self.revision
     }

@@ -21,7 +21,7 @@ const TICKS_PER_PERIOD: usize = 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AutoCompaction {
     tick: Duration,
-    /// Random variation of a tick, in percent either way.
+    /// Random variation of a tick's length, in percent, upwards or downwards.
     jitter_percent: u32,
     window: usize,
     every: usize,
@@ -109,7 +109,7 @@ impl Plan {
         }
     }
 
-    /// The revision to compact to when it is time and there is something to compact.
+    /// The revision to compact to. `None` if it is not yet time, or if there is nothing to compact.
     fn due(&self, current: i64, compacted: i64) -> Option<i64> {
         if self.noted.len() <= self.window || self.ticks_to_go > 0 {
             return None;

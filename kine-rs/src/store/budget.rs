@@ -1,7 +1,7 @@
-//! A budget of memory: bytes are reserved before they are filled, and returned when the memory is free again.
+//! A memory budget: bytes are reserved before the memory is used, and are returned when the memory is free again.
 //!
-//! A request for more than is left waits in a queue, and is refused if that queue is full. Memory that is filled already cannot
-//! be refused, so it may exceed the budget. Nothing more is then reserved until the excess is returned. A connection uses a
+//! A request for more bytes than are left waits in a queue, and is refused if that queue is full. Memory that is already in use
+//! cannot be refused, so it may exceed the budget. Nothing more is then reserved until the excess is returned. A connection uses a
 //! budget through its `Share`, so that it cannot starve other connections.
 
 use std::sync::Arc;
@@ -14,9 +14,10 @@ pub const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 pub struct Budget {
     bytes_max: usize,
     free: Semaphore,
-    /// The first three quarters of the budget. Each connection may use the last quarter for only one of its reservations.
+    /// The common part: the first three quarters of the budget. Each connection may use the last quarter for only one of its
+    /// reservations.
     common: Semaphore,
-    /// Bytes given out beyond `bytes_max`.
+    /// Bytes that are counted beyond `bytes_max`.
     owed: AtomicUsize,
     waiting: AtomicUsize,
     waiting_max: usize,
@@ -62,14 +63,14 @@ impl Budget {
         Share::new(self.clone()).take(bytes).await
     }
 
-    /// Counts memory that has been filled already, even beyond the budget.
+    /// Counts memory that is already in use, even if that exceeds the budget.
     pub fn owe(self: &Arc<Self>, bytes: usize) -> Reserved {
         let found = self.free.forget_permits(bytes);
         self.owed.fetch_add(bytes - found, Ordering::Relaxed);
         Reserved { budget: self.clone(), bytes, entry: None }
     }
 
-    /// True if more was given out than the budget has.
+    /// True if more bytes are counted than the budget has.
     pub fn is_overdrawn(&self) -> bool {
         self.owed.load(Ordering::Relaxed) > 0
     }
@@ -115,7 +116,7 @@ impl Reserved {
     }
 }
 
-/// One quarter (1 / `KEPT_PART`) of a limit is reserved for users that hold little of it.
+/// One quarter (1 / `KEPT_PART`) of a limit is reserved for users that currently use little of the limit.
 const KEPT_PART: usize = 4;
 
 /// True if a user that holds `own` slots may take another, while `used` of `max` slots are taken. The last quarter is reserved
@@ -131,8 +132,9 @@ fn common_bytes(bytes_max: usize) -> usize {
     bytes_max - bytes_max / KEPT_PART
 }
 
-/// One connection's access to a budget. Only one of the connection's reservations may use the last quarter of the budget. The
-/// others wait for the common part, without delaying the first reservations of other connections.
+/// One connection's access to a budget. Only one of the connection's reservations may use the last quarter of the budget. Its
+/// other reservations wait for the first three quarters (the common part), so they do not delay the first reservation of another
+/// connection.
 #[derive(Clone)]
 pub struct Share(Arc<User>);
 
@@ -140,7 +142,7 @@ struct User {
     budget: Arc<Budget>,
     /// Number of reservations that the connection holds or waits for.
     entries: AtomicUsize,
-    /// A single permit, which lets one of these reservations exceed the common part.
+    /// A single permit, which lets one of the connection's reservations exceed the common part of the budget.
     right: Semaphore,
 }
 
@@ -183,7 +185,7 @@ impl Share {
         Ok(Reserved { budget: budget.clone(), bytes, entry: Some(entry) })
     }
 
-    /// Counts memory that has been filled already, even beyond the budget.
+    /// Counts memory that is already in use, even if that exceeds the budget.
     pub fn owe(&self, bytes: usize) -> Reserved {
         self.0.budget.owe(bytes)
     }
@@ -204,12 +206,14 @@ impl Entry {
         Entry { user: user.clone(), has_right: false, common: 0 }
     }
 
-    /// The bytes to take from the common part for `more` bytes. This is capped, because a reservation can exceed that whole part.
+    /// The bytes to take from the common part for `more` bytes. The result is capped, because a reservation can be larger than the
+    /// whole common part.
     fn wanted(&self, more: usize) -> usize {
         more.min(common_bytes(self.user.budget.bytes_max) - self.common)
     }
 
-    /// Tries to take `more` bytes from the common part. With the connection's permit, this succeeds even if they are not free.
+    /// Tries to take `more` bytes from the common part. A reservation that has the connection's permit succeeds even if the bytes are
+    /// not free.
     fn try_cover(&mut self, more: usize) -> bool {
         if !self.has_right {
             self.has_right = self.user.right.try_acquire().map(SemaphorePermit::forget).is_ok();
@@ -224,7 +228,7 @@ impl Entry {
         is_covered || self.has_right
     }
 
-    /// Waits until the common part has room, or until the connection's one permit to exceed it is free.
+    /// Waits until the common part has room, or until the connection's one permit to exceed the common part is free.
     async fn cover(&mut self, more: usize) {
         if !self.try_cover(more) {
             let wanted = self.wanted(more);

@@ -1,8 +1,9 @@
 //! A cache of values by location, within a byte budget. Recently written or read values are served without the disk.
 //!
-//! A location is written once, so a value never changes. The cache is cleared only when another member's store replaces this one.
-//! It is sharded to reduce lock contention. Each shard evicts in insertion order, with a second chance for values that were read.
-//! The watch hub removes values that were replaced a while ago, so a small store never fills the budget.
+//! A location is written once, so a value never changes. The cache is cleared only when a copy of another member's store
+//! replaces this store. The cache is sharded to reduce lock contention. Each shard evicts in insertion order, with a second
+//! chance for values that were read. The watch hub removes values that were replaced a while ago, so a small store never fills
+//! the budget.
 
 use crate::mvcc::{Location, Version};
 use bytes::Bytes;
@@ -10,11 +11,11 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Mutex;
 
 const SHARDS: usize = 16;
-/// Memory of an entry beside its value: table slot, queue slot, allocation header.
+/// Memory that an entry takes in addition to its value: table slot, queue slot, allocation header.
 const ENTRY_OVERHEAD: usize = 96;
-/// A reply with at most `KEPT_AT_ONCE` missing values has them cached at once. A larger reply is cached only if it is requested
-/// again within `REMEMBERED_REPLIES` such replies. So a long list, which is read page by page, does not evict
-/// frequently read values.
+/// If a reply needs at most `KEPT_AT_ONCE` values that are not in the cache, those values are cached at once. The values of a
+/// larger reply are cached only if the same reply is requested again within the next `REMEMBERED_REPLIES` larger replies. So a long
+/// list, which is read page by page, does not evict frequently read values.
 const KEPT_AT_ONCE: usize = 16;
 const REMEMBERED_REPLIES: usize = 64;
 
@@ -28,7 +29,7 @@ pub struct ValueCache {
 #[derive(Default)]
 struct Shard {
     slots: HashMap<Location, Slot, foldhash::fast::RandomState>,
-    /// The eviction queue. It may also list removed locations, but at most as many as cached ones.
+    /// The eviction queue. It may also list locations that were removed from the cache, but never more of them than cached locations.
     order: VecDeque<Location>,
     bytes: usize,
 }
@@ -93,7 +94,8 @@ impl ValueCache {
         Ok(values)
     }
 
-    /// Records a reply with missing values, by its first missing location. Returns true if the same reply was recorded recently.
+    /// Records a reply that needs uncached values, identified by the first uncached location. Returns true if the same reply was
+    /// recorded recently.
     fn was_asked_for(&self, first: Location) -> bool {
         let mut replies = self.replies.lock().expect("no holder of the list panics");
         if let Some(at) = replies.iter().position(|reply| *reply == first) {
@@ -107,8 +109,9 @@ impl ValueCache {
         false
     }
 
-    /// Calls `each` with every non-empty value of `versions` and its index: first the cached values, then those that
-    /// `visit_missing` loads. Loaded values are cached only for a whole reply that is small or was requested before.
+    /// Calls `each` with every non-empty value of `versions` and its index: first the cached values, then the values that
+    /// `visit_missing` loads. Loaded values are cached only if `versions` is a whole reply, and that reply is small or was
+    /// requested before.
     pub fn visit<E>(
         &self,
         versions: &[Version],

@@ -1,12 +1,12 @@
 //! The driver: one thread that evaluates all commands in order and makes their effects durable, whatever the backend.
 //!
-//! It works in turns. A turn handles the log's events, evaluates the waiting commands against the newest state, and appends their
-//! effects as one batch, so one fsync (or quorum round, or database round trip) serves all of them. When a batch is durable, its
-//! state is published, watchers get its changes, and then its commands are answered.
+//! It works in turns. A turn handles the log's events, evaluates the waiting commands against the newest state, and appends
+//! their effects as one batch, so one fsync (or quorum round, or database round trip) serves all of the commands. When a batch
+//! is durable, its state is published, watchers get its changes, and then its commands are answered.
 //!
 //! Invariants: `published` is the state after the last durable batch. `machine.state` is the state after the last batch in
-//! flight. A command is answered only when its batch, and every batch before it, is durable. A batch that is lost takes effect
-//! nowhere: its commands, and those of all batches after it, are evaluated again.
+//! flight. A command is answered only when its batch, and every batch before it, is durable. A batch that is lost has no effect on
+//! any member. Its commands, and the commands of all later batches, are evaluated again.
 
 pub(crate) mod answers;
 mod check;
@@ -55,8 +55,8 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Most commands in one batch. Further commands wait for the next batch.
 const BATCH_COMMANDS_MAX: Threshold = Threshold::new(4096, 2);
-/// Size at which a batch is closed, which bounds the duration and the memory of a commit. Each command counts with its reply, and
-/// with its own size or that of its rows, whichever is larger.
+/// Size at which a batch is closed, which bounds the duration and the memory of a commit. For each command, two sizes are added:
+/// the size of its reply, and the larger of the command's size and the size of its rows.
 const BATCH_BYTES_MAX: Threshold = Threshold::new(8 << 20, 16 << 10);
 /// Time without a new batch after which the driver assumes that no command is on its way.
 const QUIET_AFTER: Duration = Duration::from_millis(1);
@@ -76,7 +76,7 @@ enum Load {
     Idle,
 }
 
-/// A request that the driver serves even while the log accepts no batch, as on a leader that is cut off.
+/// A request that the driver serves even while the log accepts no batch, for example on a leader that has lost its network.
 pub enum Request {
     Defragment { reply: oneshot::Sender<Result<(), ApplyError>> },
     Size { reply: oneshot::Sender<Size> },
@@ -97,16 +97,16 @@ pub struct Driver {
     pub signals: Arc<Signals>,
     pub gauges: Arc<Gauges>,
     pub member_id: u64,
-    /// Quota that is logged when an alarm is raised; 0: none.
+    /// The quota, for the log message when an alarm is raised. 0 means no quota.
     pub quota_bytes: u64,
     pub pins: Pins,
-    /// `None`: the store does not outlive the process.
+    /// Writes images of the index for the next start. `None` if the store does not outlive the process.
     pub indexer: Option<Indexer>,
     pub hashing: Hashing,
     /// The memory budget for replies to writes.
     pub replies: Arc<Budget>,
     pub applied: Applied,
-    /// Runtime on which clients wait for their answers, if the store was opened there.
+    /// The runtime on which clients wait for their answers, if the store was opened within a runtime.
     pub runtime: Option<tokio::runtime::Handle>,
     pub work: Work,
 }
@@ -127,19 +127,19 @@ pub struct Work {
     has_space: bool,
     /// Compactions that wait for the removal of their rows.
     waiting: Vec<(oneshot::Sender<Outcome>, WriteReply)>,
-    /// Defragmentations that wait until no garbage is left.
+    /// Defragmentations that wait until all compacted rows are removed.
     defragmentations: Vec<oneshot::Sender<Result<(), ApplyError>>>,
-    /// Requests for the size that wait until no garbage is left.
+    /// Requests for the size that wait until all compacted rows are removed.
     swept_sizes: Vec<oneshot::Sender<Size>>,
-    /// The time of the compaction that is being swept.
+    /// The time of the compaction whose rows are being removed.
     compacted_at: Option<Instant>,
-    /// The value of `next_location` at each of the last three compactions, the oldest first. All three begin with its value at
-    /// the driver's start.
+    /// The value of `next_location` at each of the last three compactions, the oldest first. Initially, all three entries have the
+    /// value that `next_location` had at the driver's start.
     compactions: [Location; 3],
     /// Time until which the clients of the last batch are expected to send their next commands.
     quiet_at: Instant,
     heap: Heap,
-    /// Time at which a full disk is probed again. `None` if the last write fitted.
+    /// Time of the next test write to a full disk. `None` if the last write fitted on the disk.
     probe_at: Option<Instant>,
     /// The last term in which this process was the leader.
     led_in: Option<u64>,
@@ -168,7 +168,7 @@ impl Default for Work {
     }
 }
 
-/// An appended batch, and everything that happens when it is durable.
+/// A batch that was appended to the log, with the actions to take when it is durable.
 struct Flight {
     /// `None` once the batch is durable.
     ticket: Option<Ticket>,
@@ -255,7 +255,7 @@ impl Driver {
         if let Some(term) = term {
             self.machine.state.term = term;
         }
-        // Compare the terms, because another member can have led between two turns.
+        // Compare the terms, because another member may have been the leader between two turns of the driver.
         let is_new = term.is_some() && std::mem::replace(&mut self.work.led_in, term) != term;
         match (self.signals.leads.swap(leads, Ordering::Relaxed), leads) {
             _ if is_new => self.lessor.keep(true, Instant::now() + CONFIRMED_FOR),
@@ -265,13 +265,13 @@ impl Driver {
         }
     }
 
-    /// False while enough batches wait for the log. Commands then wait in the mailbox, and share the next batch.
+    /// False while the log already has enough batches in flight. Commands then wait in the mailbox, and share the next batch.
     fn may_take(&self) -> bool {
         self.work.in_flight.len() < self.storage.in_flight_max()
     }
 
     /// Takes the next command, and skips commands whose client has given up. Such a request may have been sent again and
-    /// answered, and that reply may be forgotten by now, so evaluating this copy could apply it twice.
+    /// answered, and the stored reply may be forgotten by now. Evaluating the skipped command could then apply the request twice.
     fn next_command(&mut self) -> Option<Proposal> {
         std::iter::from_fn(|| self.work.next.pop_front().or_else(|| self.mailbox.try_recv().ok()))
             .find(|proposal| !proposal.reply.as_ref().is_some_and(oneshot::Sender::is_closed))
@@ -327,14 +327,14 @@ impl Driver {
         may_append
     }
 
-    /// Evaluates `first` and everything that waits behind it, up to the bounds of a batch.
+    /// Evaluates `first` and the commands that wait behind it, until the batch reaches its limits.
     fn evaluate(&mut self, first: Proposal) -> Round {
         let mut round = Round::default();
         let (mut next, bytes_max) = (Some(first), self.storage.round_bytes_max().unwrap_or(usize::MAX));
         while let Some(proposal) = next {
             let written = self.machine.row_bytes();
             let outcome = self.evaluate_one(&proposal, &mut round);
-            // A small request can write large rows: values that it keeps, or tombstones of many keys.
+            // A small request can write large rows: a put that keeps the key's existing value, or a deletion of many keys.
             round.bytes += proposal.weight.bytes.max(self.machine.row_bytes() - written);
             let unreadable = match &outcome {
                 Err(ApplyError::Read(error)) => Some(error.to_string()),
@@ -361,7 +361,7 @@ impl Driver {
 
     fn evaluate_one(&mut self, proposal: &Proposal, round: &mut Round) -> Outcome {
         let Proposal { caller, command, forwarded, .. } = proposal;
-        // Check even the first copy of a request, because it can arrive after its repetition.
+        // Check even a request that was sent for the first time, because it can arrive after a retry of the same request.
         if let Some(forwarded) = forwarded
             && let Some(reply) = self.earlier_reply(forwarded)?
         {
@@ -370,13 +370,13 @@ impl Driver {
         if let Command::LeaseExpire { id, .. } = command
             && !self.lessor.has_expired(*id)
         {
-            // The lease got a new deadline while the command waited, because another member has led meanwhile.
+            // The lease got a new deadline while the command waited, because another member was the leader meanwhile.
             return Err(ApplyError::LeaseNotFound(*id));
         }
         if command.level() > self.storage.level() {
             return Err(ApplyError::OldMember);
         }
-        // While unread replies to writes exceed their budget, only small replies are allowed.
+        // While replies to writes that clients have not read yet exceed their memory budget, only small replies are allowed.
         let crowded = self.replies.is_overdrawn()
             || forwarded.as_ref().is_some_and(|forwarded| forwarded.wants_small_reply);
         self.machine.reply_bytes_max = if crowded { UNCOUNTED_BYTES_MAX } else { REPLY_BYTES_MAX };
@@ -398,8 +398,9 @@ impl Driver {
             ApplyError::ReplyTooLarge if crowded => ApplyError::Busy,
             error => error,
         })?;
-        // Keep the reply in case the request is repeated. A command without effects can simply be evaluated again, unless this
-        // copy is a repetition: then the client may get this reply before another copy of the request arrives.
+        // Keep the reply in case the request is sent again. A command without effects can simply be evaluated again, so its reply
+        // is kept only if this request is already a retry. The client may then get this reply before another attempt of the request
+        // arrives.
         if let Some(forwarded) = forwarded
             && (self.machine.has_changed() || forwarded.is_repeated)
             && !command.is_unfinished(&self.machine.state)
@@ -417,7 +418,7 @@ impl Driver {
     /// Returns the stored reply if the request has taken effect before, and `None` if it has not.
     fn earlier_reply(&self, forwarded: &Forwarded) -> Result<Option<Reply>, ApplyError> {
         if self.work.underway.contains(&forwarded.request) {
-            // The sender tries again, and gets the reply once the batch is durable.
+            // The request's batch is not durable yet. The sender tries again, and gets the reply once the batch is durable.
             return Err(ApplyError::NotNow(NotNow::NoLeader));
         }
         match self.work.answers.outcome(forwarded) {
@@ -427,7 +428,7 @@ impl Driver {
         }
     }
 
-    /// The state that a compaction is about to make invisible, for its hash.
+    /// The state before a compaction, which is kept so that its hash can be computed.
     fn before_compaction(&self, revision: i64) -> Option<Before> {
         // Decide by the number of keys and not by the size of this member's files, because all members must decide alike.
         (!HASHED_KEYS_MAX.is_exceeded(self.machine.state.keys())).then(|| {
@@ -466,8 +467,8 @@ impl Driver {
                 self.complete_durable();
             }
             Err(CommitError::Full | CommitError::TooLarge) if round.answers.len() > 1 => {
-                // Halve the batch until the command that does not fit is alone, so that only this command is refused. A full
-                // disk still has space for deletions.
+                // Halve the batch until the command that does not fit is alone, so that only this command is refused. The other
+                // commands may succeed, because a full disk still has space for deletions.
                 self.work.commands_max = round.answers.len() / 2;
                 self.roll_back();
                 self.order_again(round);
@@ -515,7 +516,7 @@ impl Driver {
             self.pins.end_all();
         }
         self.machine = Machine::new(state.clone());
-        // Always clear the cache. A leader of an older release does not say whether its store has the same history.
+        // Always clear the cache, because a leader of an older release does not say whether its store has the same history as ours.
         self.cache.clear();
         self.work.sweep = Sweep::new();
         self.work.answers = Answers::after(state.index);
@@ -548,7 +549,7 @@ impl Driver {
         if !effects.batch.is_empty() {
             self.look_for_space();
         }
-        // An empty batch also has a log index. Publish that index, because snapshots for new members must not be behind it.
+        // An empty batch also has a log index. Publish that index, because a snapshot for a new member must not have a lower index.
         if !effects.batch.is_empty() || state.index > self.published.load().index {
             self.publish(&effects, state);
         }
@@ -573,13 +574,14 @@ impl Driver {
             }
         }
         match &self.runtime {
-            // Wakes the runtime once for the whole batch.
+            // Send all answers from one task, so that the runtime is woken only once for the whole batch.
             Some(runtime) if answers.len() > 1 => drop(runtime.spawn(async move { answer(answers) })),
             _ => answer(answers),
         }
     }
 
-    /// Queues the commands of the batch of `ticket` and of all later batches again, because these batches will never take effect.
+    /// Queues commands again, because their batches will never take effect. This applies to the batch of `ticket` and to all later
+    /// batches.
     fn evaluate_again(&mut self, ticket: Ticket) {
         let first = self.work.in_flight.partition_point(|flight| flight.ticket.is_none_or(|at| at < ticket));
         let lost = self.work.in_flight.split_off(first);
@@ -587,7 +589,7 @@ impl Driver {
         for mut flight in lost.into_iter().rev() {
             for (proposal, _) in &mut flight.round.answers {
                 if let Some(forwarded) = &mut proposal.forwarded {
-                    // Its sender may have got an answer from another leader meanwhile.
+                    // The member that forwarded the request may have got an answer from another leader meanwhile.
                     forwarded.is_repeated = true;
                 }
             }
@@ -667,7 +669,7 @@ impl Driver {
     }
 }
 
-/// Replaces the successful replies of a round whose effects could not be stored.
+/// Replaces the successful replies of a round with an error, because the round's effects could not be stored.
 fn fail(round: &mut Round, error: impl Fn() -> ApplyError) {
     round.hashes.clear();
     for (_, outcome) in &mut round.answers {

@@ -1,10 +1,11 @@
 //! Gets a request served by the leader: by this process if it leads, otherwise by another member of the raft group.
 //!
-//! The member that a client uses keeps the request until there is an answer, and sends it again after a change of the leader. All
-//! copies have the same id, by which a leader finds the reply to an earlier copy (`driver::answers`). So a
-//! write takes effect once.
+//! The member that a client is connected to keeps the request until there is an answer, and sends it again after a change of the
+//! leader. Each attempt is called a *copy* of the request. All copies have the same id, by which a leader finds the reply to an
+//! earlier copy (`driver::answers`). So a write takes effect once.
 //!
-//! `execute` serves a request, `link` carries it to another member, and `wire` encodes it. `server::members` receives it there.
+//! `execute` serves a request, `link` carries it to another member, and `wire` encodes it. `server::members` receives it on the
+//! other member.
 
 mod execute;
 #[doc(hidden)]
@@ -34,18 +35,18 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Time limit of a request while no leader takes it.
+/// Time limit of a request while no leader has accepted it.
 const LEADER_WAIT_MAX: Duration = REQUEST_TIMEOUT;
-/// Time limit of a request that a leader has taken. A leader that makes no progress loses its leadership much sooner.
+/// Time limit of a request that a leader has accepted. A leader that makes no progress loses its leadership long before this limit.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Time limit of a request that goes through all rows: a physical compaction, or a hash.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(600);
-/// Time for this member's driver to answer a request after another member has become the leader. Only the driver has a reply
-/// that is too large to be kept for a repetition.
+/// Time for this member's driver to answer a request after another member has become the leader. The wait is needed because a
+/// large reply is not stored for retries, so only this driver has that reply.
 const DEPOSED_WAIT_MAX: Duration = Duration::from_millis(300);
-/// Time for this member to absorb what the leader had published when it answered.
+/// Time for this member to apply all batches that the leader had published when the leader answered.
 const CATCH_UP_MAX: Duration = REQUEST_TIMEOUT;
-/// The catch-up limit for a lease renewal. It is short because later renewals of the stream wait, and their
+/// Replaces `CATCH_UP_MAX` for a lease renewal. It is short because later renewals on the same stream wait meanwhile, and their
 /// leases must not expire.
 const RENEWAL_CATCH_UP_MAX: Duration = Duration::from_millis(100);
 /// Pause before a request is sent again.
@@ -58,9 +59,9 @@ pub(super) struct Forwarding {
     link: Link,
     /// The number of the next request. It begins at a random value, so that a restarted member does not reuse numbers.
     next_number: AtomicU64,
-    /// Held by the one request that waits for a large reply of another member.
+    /// Held by the one request that is waiting for a large reply from another member.
     large_reply: Mutex<()>,
-    /// Waiting requests share one timer, because a timer for each would often wake a thread.
+    /// Waiting requests share one timer, because a timer for each request would often wake a thread.
     tick: Notify,
     tick_wanted: Notify,
 }
@@ -101,7 +102,8 @@ impl Store {
     /// Builds a `Requester` from the credentials, and from the `caller` that this member has derived from them.
     ///
     /// # Errors
-    /// Fails if the credentials are invalid and this member is the leader. Otherwise the leader verifies them again.
+    /// Fails if the credentials are invalid and this member is the leader. If another member is the leader, that member verifies the
+    /// credentials again.
     pub fn requester(
         &self,
         caller: Result<Caller, Refusal>,
@@ -113,13 +115,14 @@ impl Store {
         }
     }
 
-    /// Returns a handle for serving one request of another member. It neither forwards nor repeats, and its headers name that
-    /// member. The request may lead to at most one successful command, because a repetition gets the reply of that command.
+    /// Returns a handle for serving one request of another member. The handle neither forwards nor retries requests, and its response
+    /// headers name the other member. The request may lead to at most one successful command, because a retry of the request gets the
+    /// reply of that command.
     pub fn serving(&self, origin: Origin) -> Store {
         Store { origin: Some(Arc::new(origin)), ..self.clone() }
     }
 
-    /// True if this process leads and so serves requests itself. The raft log can learn of another leader
+    /// True if this process leads and so serves requests itself. The raft log is asked too, because it can learn of another leader
     /// before a busy driver does.
     pub fn serves_requests(&self) -> bool {
         self.group().is_none_or(|group| self.leads() && !is_led_by_another(group))
@@ -208,7 +211,7 @@ impl Store {
         Origin { forwarded, room: self.room() }
     }
 
-    /// Asks another member, and counts the memory of its reply.
+    /// Sends the request to another member, and counts the reply's memory in the budget.
     async fn ask_and_hold(
         &self,
         forwarding: &Forwarding,
@@ -221,7 +224,7 @@ impl Store {
         }
         let small = Origin { forwarded: Forwarded { wants_small_reply: true, ..origin.forwarded }, ..origin };
         let mut received = forwarding.link.ask(requester, request, &small).await;
-        // Only one large reply is asked for at a time, so that its memory is counted before the next one is.
+        // Ask for only one large reply at a time, so that each reply's memory is counted before the next reply is requested.
         let mut _turn = None;
         if matches!(received.outcome, Err(ProposeError::Apply(ApplyError::Busy))) {
             _turn = Some(forwarding.large_reply.lock().await);
@@ -230,15 +233,15 @@ impl Store {
             }
         }
         if let Ok(LeaderAnswer::Reply(WriteReply { reply, held })) = &mut received.outcome {
-            // The write has taken effect, so its client gets the reply even beyond the budget.
+            // The write has taken effect, so its client gets the reply even if the reply exceeds the memory budget.
             let bytes = reply.value_bytes();
             *held = (bytes > UNCOUNTED_BYTES_MAX).then(|| self.write_replies().owe(bytes));
         }
         received
     }
 
-    /// Waits until this member has published the state from which the leader answered. The client's next read may be served here
-    /// without the leader.
+    /// Waits until this member has published the state from which the leader answered. The wait is needed because the client's next
+    /// read may be served here without the leader.
     async fn catch_up(&self, request: &LeaderRequest, index: u64) {
         if self.inner.published.load().index >= index {
             return;
@@ -250,8 +253,8 @@ impl Store {
         }
     }
 
-    /// Completes when a request must stop waiting. A wait for another member also ends with the connection to that member, which
-    /// the raft log closes as soon as that member stops leading.
+    /// Completes when a request must stop waiting. A wait for another member also ends when the connection to that member closes. The
+    /// raft log closes that connection as soon as the member stops leading.
     async fn interrupted(
         &self,
         forwarding: &Forwarding,
@@ -276,7 +279,8 @@ impl Store {
         }
     }
 
-    /// Completes when a forwarded request that begins now must be dropped unanswered: after a timeout or a change of the leader.
+    /// For a forwarded request that begins now: completes when the request must be dropped without an answer, which is after a timeout
+    /// or a change of the leader.
     pub(crate) async fn serving_ends(&self) {
         let Some(forwarding) = &self.inner.forwarding else { return pending().await };
         self.interrupted(forwarding, ServedBy::ThisMember, Instant::now(), SCAN_WAIT_MAX).await;
@@ -313,7 +317,7 @@ fn wait_max(request: &LeaderRequest) -> Duration {
     }
 }
 
-/// True if this copy of a request has changed nothing because its receiver does not lead.
+/// True if this attempt to send a request has changed nothing, because its receiver is not the leader.
 fn is_not_taken(error: &ProposeError) -> bool {
     matches!(
         error,
@@ -330,7 +334,7 @@ fn conclude(
 ) -> Result<LeaderAnswer, ProposeError> {
     match outcome {
         Ok(answer) if !request.is_answered_by(&answer) => Err(ApplyError::Unresolved.into()),
-        // The leader refused this copy because its queue is full, but an earlier copy may have taken effect.
+        // The leader refused this attempt because its queue is full, but an earlier attempt of the request may have taken effect.
         Err(ProposeError::TooMany) if origin.forwarded.is_repeated && !request.is_repeatable() => {
             Err(ApplyError::Unresolved.into())
         }

@@ -33,7 +33,7 @@ impl Store {
         }
     }
 
-    /// Requests of other members; `None` after the first call.
+    /// The receiver for the requests of other members. Only the first call returns it; later calls return `None`.
     pub fn peer_requests(&self) -> Option<mpsc::Receiver<PeerRequest>> {
         self.inner.peer_requests.lock().expect("no holder of the requests panics").take()
     }
@@ -110,7 +110,8 @@ impl Store {
         }
     }
 
-    /// Connections to the peer addresses from callers that are not members. They are closed once the receiver is dropped.
+    /// The receiver for connections to the peer addresses from callers that are not members. Such connections are closed once
+    /// the receiver is dropped.
     pub fn strangers(&self) -> Option<mpsc::Receiver<raftstore::Socket>> {
         let group = self.inner.group.as_ref()?;
         group.strangers.lock().expect("no holder of the connections panics").take()

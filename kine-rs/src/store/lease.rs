@@ -1,9 +1,10 @@
 //! Deadlines of leases: decides when a lease has expired.
 //!
 //! The state machine has no clock. The `Lessor` keeps each lease's deadline in memory, renews it on a keep-alive without any
-//! write, and reports the leases that are due. An ordinary command then revokes each of them, and names the grant that it means.
-//! After a restart or a change of the leader, every lease starts with its full time to live, or with the time left at its last
-//! checkpoint if checkpoints are on. This file does no I/O, and the time is passed as an argument.
+//! write, and reports the leases that are due. An ordinary command then revokes each due lease. The command names the grant,
+//! because an id can be granted again. After a restart or a change of the leader, every lease starts with its full time to
+//! live, or with the time left at its last checkpoint if checkpoints are on. This file does no I/O, and the time is passed as
+//! an argument.
 //!
 //! No lease expires while renewals cannot be answered. A renewal waits until a quorum confirms this leader, and so does an
 //! expiry. An outage is a time in which that confirmation took long, or in which the whole process was paused. After an outage,
@@ -30,7 +31,7 @@ const OUTAGE: Duration = Duration::from_secs(1);
 /// Time that every lease has left after an outage, or its time to live if that is shorter.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// Time for which a leader renews leases without asking a quorum again. A new leader adds it to every lease.
+/// Time for which a leader renews leases without asking a quorum again. A new leader adds this time to every lease.
 pub(super) const CONFIRMED_FOR: Duration = Duration::from_millis(100);
 
 /// etcd's pause between two checkpoints.
@@ -89,8 +90,8 @@ struct Table {
     checkpoints: Option<Checkpoints>,
     /// Start of the current possible outage: the time of the oldest request for confirmation since the last answer.
     unconfirmed_since: Option<Instant>,
-    /// End of the last outage for which leases were extended. Two threads can notice the same outage, and it
-    /// must count only once.
+    /// End of the last outage for which leases were extended. Two threads can notice the same outage, but the outage must
+    /// count only once.
     made_up_until: Option<Instant>,
     /// True if the authoritative deadlines are in a shared database, which compensates for outages itself.
     is_shared: bool,
@@ -132,7 +133,7 @@ pub struct Remaining {
 }
 
 impl Lessor {
-    /// From now on leases expire only after `confirm` has returned true. It must not block for long.
+    /// From now on leases expire only after `confirm` has returned true. `confirm` must not block for long.
     pub fn confirm_with(&self, election: Duration, confirm: impl Fn() -> bool + Send + Sync + 'static) {
         let set = self.leadership.set(Leadership { election, confirm: Box::new(confirm) });
         assert!(set.is_ok(), "a store has one log");
@@ -180,7 +181,7 @@ impl Lessor {
         }
     }
 
-    /// Returns the lease if it has a checkpoint, so that a new leader would give it less than its full time to live.
+    /// Returns the lease if it has a checkpoint. A new leader would give such a lease less than its full time to live.
     pub fn with_checkpoint(&self, id: i64) -> Option<Granted> {
         let table = self.lock();
         table

@@ -62,7 +62,7 @@ impl Store {
                 return Err(ApplyError::NotNow(NotNow::NoLeader).into());
             }
             if let Some(Granted { ttl, grant, .. }) = lessor.with_checkpoint(id) {
-                // Reset the checkpoint before renewing. Otherwise a new leader would use the old one and expire a renewed lease.
+                // Reset the checkpoint before renewing. Otherwise a new leader would use the old checkpoint and expire a renewed lease.
                 let renewed = Command::LeaseCheckpoint(vec![Checkpoint { id, grant, left_seconds: ttl }]);
                 Box::pin(self.order(Caller::Server, renewed, AnswerAt::Commit, None)).await?;
             }

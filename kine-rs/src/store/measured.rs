@@ -1,6 +1,7 @@
 //! Metrics around a backend's writer and reader: every access is timed, and the content of commits is counted.
 //!
-//! Wrapped around a backend where the store opens it, so that no backend counts anything itself. Slow accesses are logged.
+//! The store wraps each backend in these types when it opens the backend, so that no backend counts anything itself. Slow
+//! accesses are logged.
 
 use crate::backend::interface::{
     Appended, CommitError, Event, Listener, Log, NotNow, ReadError, RowReader, ScanFrom, Size, Storage,

@@ -1,4 +1,4 @@
-//! The quota on the database's size. A command must fit both on the leader and on the member that its client uses.
+//! The quota on the database's size. A command must fit both on the leader and on the member to which the client is connected.
 
 use super::driver::AnswerAt;
 use super::forward::Origin;
@@ -20,7 +20,7 @@ impl Store {
         (quota != 0).then(|| quota.saturating_sub(self.allocated()))
     }
 
-    /// True if the command grows no database over its quota.
+    /// True if the command makes neither the leader's database nor that of the client's member exceed its quota.
     pub(super) fn fits(&self, command: &Command, origin: Option<&Origin>) -> bool {
         let rooms = [self.room(), origin.and_then(|origin| origin.room)];
         rooms.into_iter().flatten().min().is_none_or(|room| cost(command) <= room)

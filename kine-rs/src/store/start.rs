@@ -36,23 +36,24 @@ const WRITE_REPLY_BYTES: usize = 32 << 20;
 const REPLIES_WAITING_MAX: usize = 1024;
 /// Requests of other members that may wait to be served.
 const PEER_REQUESTS_MAX: usize = 8192;
-/// Most hashes of all data that are computed at the same time. Each reads the whole store, on a thread that other reads need too.
+/// Most hashes of the whole store that are computed at the same time. Each computation reads all data, and occupies a thread
+/// that other reads need too.
 const HASHING_MAX: usize = 1;
 
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     /// Budget of the value cache.
     pub cache_bytes: usize,
-    /// Budget of replies that are not small.
+    /// Memory budget for replies. Small replies do not count.
     pub reply_bytes: usize,
-    /// Budget of events that wait for clients.
+    /// Memory budget for watch events that wait to be sent to clients.
     pub watch_bytes: usize,
     pub progress_interval: Duration,
     /// Lifetime of an unused simple token.
     pub session_ttl: Duration,
     pub metrics: Arc<Metrics>,
     pub slow: SlowAccess,
-    /// Size of the database above which writes that grow it are refused; 0: none.
+    /// Writes that grow the database are refused once it is larger than this. 0 means no quota.
     pub quota_bytes: u64,
     /// A command that takes longer than this to apply is logged. `None` turns that log off.
     pub slow_apply: Option<Duration>,

@@ -1,7 +1,7 @@
 //! The state machine, which evaluates commands in order and returns their replies and a batch of their effects.
 //!
-//! One process evaluates a command, and the others absorb its effects (`mvcc::State::absorb`). There is no clock, no randomness,
-//! and no I/O except loading values. The driver calls this module, which calls `txn` to evaluate the KV commands.
+//! One process evaluates a command, and the other processes only apply its effects (`mvcc::State::absorb`). There is no clock, no
+//! randomness, and no I/O except loading values. The driver calls this module, which calls `txn` to evaluate the KV commands.
 
 use crate::auth::{Access, AccountChange, Accounts, Caller, Refusal};
 use crate::batch::{
@@ -35,7 +35,7 @@ const REVOKED_BYTES_MAX: usize = 2 << 20;
 pub enum Command {
     Put(PutRequest),
     DeleteRange(DeleteRangeRequest),
-    /// Shared with the request handler, which logs slow requests in full.
+    /// The request is shared with the request handler, which logs slow requests in full.
     Txn(Arc<TxnRequest>),
     Compact {
         revision: i64,
@@ -52,7 +52,7 @@ pub enum Command {
         id: i64,
         grant: u64,
     },
-    /// Stores the remaining time of leases, except of those whose ids have been granted again since.
+    /// Stores the remaining time of leases. A lease is skipped if its id has been granted again in the meantime.
     LeaseCheckpoint(Vec<Checkpoint>),
     Alarm(AlarmRequest),
     Accounts(AccountChange),
@@ -482,7 +482,7 @@ impl Machine {
     }
 
     fn grant(&mut self, id: i64, ttl: i64) -> Result<Reply, ApplyError> {
-        // Checked here and not before the command is ordered, because etcd reports a raised alarm first.
+        // The limit is checked here and not before the command is ordered, because etcd reports a raised alarm first.
         if ttl > TTL_MAX_SECONDS {
             return Err(ApplyError::LeaseTtlTooLarge(ttl));
         }

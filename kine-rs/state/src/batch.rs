@@ -176,7 +176,7 @@ impl Batch {
         self.rows.len() + self.records.len() + self.sessions.len()
     }
 
-    /// True if the batch puts keys. Other batches need little space, and most of them help to free space.
+    /// True if the batch puts keys. Batches without puts need little space, and most of them help to free space.
     pub fn has_values(&self) -> bool {
         self.rows.iter().any(|row| !row.version.is_tombstone())
     }

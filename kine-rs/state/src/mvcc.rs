@@ -38,7 +38,7 @@ use tree::{Span, Tree};
 
 /// Highest revision of a sound store. A file that claims more is damaged: its next revisions would overflow.
 pub const REVISION_MAX: i64 = 1 << 62;
-/// Highest revision of data that another program wrote. From there no store ever gets to `REVISION_MAX`.
+/// Highest revision that is accepted in data from another program. A store that starts there never reaches `REVISION_MAX`.
 pub const FOREIGN_REVISION_MAX: i64 = REVISION_MAX / 2;
 
 /// The whole state of the store at one revision, except the values.
@@ -116,7 +116,7 @@ impl State {
             None if revision >= self.revision => return None,
             _ => {}
         }
-        // Versions of a key don't overlap, so only the first one that ends after `revision` can be visible at it.
+        // Versions of a key don't overlap, so only the first version that ends after `revision` can be visible at `revision`.
         let (start, end) = history_span(key);
         let mut past = self.history.scan(Span { start: &start, end: Some(&end) }, |ends| ends.max > revision);
         while let Some(found) = past.next() {
@@ -134,7 +134,7 @@ impl State {
         let mut past =
             self.history.scan(Span { start: &start, end: Some(&end) }, |ends| ends.max >= revision);
         while let Some(found) = past.next().filter(|found| found.end <= revision) {
-            // A version that the same revision wrote and replaced was never visible.
+            // A version that was written and replaced within the same revision was never visible.
             if found.end == revision && found.version.mod_revision < revision && !found.version.is_tombstone()
             {
                 return Some(found.version);
@@ -179,7 +179,7 @@ impl State {
         past.chain(live).take(max as usize).count() as u64
     }
 
-    /// Up to `limit` versions visible at `revision` that `wanted` keeps, in key order.
+    /// Returns up to `limit` versions, in key order, that are visible at `revision` and that the filter `wanted` accepts.
     pub fn select(
         &self,
         span: Span,
@@ -270,7 +270,8 @@ impl State {
         self.first_lease_keys(id, usize::MAX).0
     }
 
-    /// Returns the first keys of a lease, stopping once their rows would take `bytes_max` of memory, and whether there are more.
+    /// Returns the first keys of a lease, and whether the lease has more keys. Stops once the keys' rows would take `bytes_max`
+    /// of memory.
     pub fn first_lease_keys(&self, id: i64, bytes_max: usize) -> (Vec<Bytes>, bool) {
         let start = id.to_be_bytes();
         let end = (id as u64).checked_add(1).map(u64::to_be_bytes);

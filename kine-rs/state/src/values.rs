@@ -1,4 +1,4 @@
-//! Loading values for a command: some are stored, and some were written by commands just before it.
+//! Loads values for a command. Some values are stored already, and others were just written by the preceding commands.
 
 use crate::batch::{Location, Row, Version};
 use crate::mvcc::range::Values;
@@ -33,8 +33,8 @@ impl<V: Values> Values for Recent<'_, V> {
     }
 }
 
-/// Returns the values of `versions`, in order. One call of `load` gets the values below location `first`, and `recent` gets each
-/// of the others.
+/// Returns the values of `versions`, in order. The values below location `first` come from one call of `load`. Each other value
+/// comes from a call of `recent`.
 pub fn load_before<E>(
     first: Location,
     versions: &[Version],

@@ -77,7 +77,7 @@ fn inside(key: &Bytes, from: &Bytes, to: &Bytes) -> bool {
     }
 }
 
-/// Content that a backend would hold.
+/// The data that a backend would store.
 #[derive(Default)]
 struct Rows {
     rows: BTreeMap<Location, Row>,
@@ -193,7 +193,8 @@ impl Sut {
     }
 
     /// Returns the rows that remain once compacted rows are dropped, and the state above the compact revision as text. The
-    /// compact revision itself is left out, because a tombstone there gets a made-up create revision if the row before is gone.
+    /// compact revision itself is left out, because a tombstone at that revision gets a made-up create revision if the key's
+    /// previous row is gone.
     fn without_garbage(&self, state: &State) -> (Vec<Location>, String) {
         let mut state = state.clone();
         let mut dropped = BTreeSet::new();

@@ -13,7 +13,7 @@ async fn members_that_have_moved_find_each_other() {
     group.start_again(2);
     put(&group, 2, "one", "moved").await;
 
-    // All move, and only the first is told where the others are.
+    // All members move, and only the first member is told the new addresses of the others.
     let before = group.ports.clone();
     for member in 0..3 {
         group.stop(member).await;

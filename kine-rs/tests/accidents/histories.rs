@@ -1,4 +1,4 @@
-//! Members whose data belongs to another history: each is repaired, or refuses to go on and keeps its data.
+//! Members whose data belongs to another history. Such a member is either repaired, or it refuses to continue and keeps its data.
 
 use crate::{keys, log, pairs, put};
 use proto::etcdserverpb::PutRequest;

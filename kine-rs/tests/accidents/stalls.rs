@@ -7,7 +7,7 @@ use testkit::disk::{self, Disk};
 use testkit::group::Group;
 use testkit::wait::until_async;
 
-/// A group whose first member has a disk of its own, and leads.
+/// Starts a group whose first member is the leader and has a separate disk.
 async fn with_disk(members: usize) -> Group {
     let mut group = Group::new(members);
     let at = group.dir().join("m0");

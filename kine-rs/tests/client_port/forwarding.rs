@@ -1,6 +1,6 @@
 //! Calls that only the leader can answer, made on a follower.
 //!
-//! If `K0S_TEST_OLD_KINE` names the `kine` of an earlier release, member 0 runs that.
+//! If `K0S_TEST_OLD_KINE` names the `kine` binary of an earlier release, member 0 runs that binary.
 
 use futures::channel::mpsc;
 use proto::authpb::Permission;
@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 const MIB: usize = 1 << 20;
-/// Size of a group's database above which it refuses to grow.
+/// The quota of the group's database, in bytes.
 const QUOTA: usize = 3 * MIB / 2;
 
 /// Chooses the program of the members that are started from now on.

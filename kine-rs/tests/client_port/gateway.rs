@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 use testkit::http::ask;
 
-/// Time limit for a line of a stream.
+/// Time limit for receiving one line of a streamed response.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 fn post(server: &Server, path: &str, body: &str) -> (u16, Value) {

@@ -1,4 +1,4 @@
-//! The endpoints for metrics, health and version, and the rules for access to them.
+//! The endpoints for metrics, health and version, and the rules for access to these endpoints.
 
 use crate::server::Server;
 use bytes::Bytes;
@@ -110,7 +110,7 @@ fn paths_and_methods_are_answered_as_etcd_does() {
     server.stop();
 }
 
-/// Sends a gRPC message in this encoding, with its flag for compression. Returns the answer's message and the status.
+/// Sends a gRPC message with the given `encoding` and compression `flag`. Returns the answer's message and the status.
 async fn call(channel: &Channel, path: &str, encoding: &str, flag: u8, message: &[u8]) -> (Bytes, String) {
     let length = (message.len() as u32).to_be_bytes();
     let body = Full::new(Bytes::from([&[flag][..], &length, message].concat()));

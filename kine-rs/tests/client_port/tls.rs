@@ -188,7 +188,7 @@ fn clients_need_a_certificate_that_is_signed_and_not_revoked() {
     let gets_in = |name: Option<&str>| pki.ask(server.address(), name).is_ok();
     assert_eq!(["good", "bad", "stranger"].map(|name| gets_in(Some(name))), [true, false, false]);
     assert!(!gets_in(None));
-    // As in etcd, it doesn't matter who has issued the list.
+    // As in etcd, it doesn't matter who has issued the revocation list.
     strangers.revoke(&[10], Duration::ZERO);
     fs::copy(strangers.file("crl.pem"), pki.file("crl.pem")).expect("copied");
     assert_eq!(["good", "bad"].map(|name| gets_in(Some(name))), [false, true]);

@@ -24,7 +24,7 @@ const EARLIER_PEER_URL: &str = "http://10.77.0.1:2390";
 const EARLIER_IDS: (u64, u64) = (0x377c_dbf1_44bb_12af, 0xa95c_b5a4_0a6d_2766);
 const EARLIER_TERM: u64 = 2;
 
-/// The program under the name `etcd`, on the directory `data`.
+/// Our binary under the name `etcd`, with `data` as its data directory.
 struct Machine {
     dir: Dir,
 }
@@ -44,7 +44,7 @@ impl Machine {
         fs::write(self.file("state.db"), decompressed(EARLIER)).unwrap();
     }
 
-    /// Adds a part of a data directory, by its name in the table below.
+    /// Adds one kind of data to the data directory. `part` is a name from the table of cases below.
     fn add(&self, part: &str) {
         let of_member = |name: &str| {
             unpack("raft-member.tar.gz", self.dir.path());

@@ -1,4 +1,4 @@
-//! Databases of the Go kine: our server takes each over completely or not at all, and serves its data.
+//! Databases of the Go kine: our server converts each database completely or not at all, and serves its data.
 
 use crate::sqlite_file::refused;
 use rusqlite::Connection;
@@ -49,7 +49,8 @@ fn content(server: &Server, revision: i64) -> Vec<Value> {
     kvs
 }
 
-/// Returns the changes from a revision on, with their previous values. The Go kine reports those even if they are not requested.
+/// Returns the changes from a revision on, with their previous values. The Go kine reports previous values even if they are not
+/// requested.
 fn changes(server: &Server, from: i64, last: &str) -> String {
     server.watch(&["/", "--prefix", "--prev-kv"], from, last)
 }
@@ -69,7 +70,7 @@ fn a_database_of_the_real_kine_is_served_and_watches_resume() {
     update(&theirs, "/registry/a", "/registry/a-3");
     delete(&theirs, "/registry/b");
     update(&theirs, "/registry/c", "/registry/c-2");
-    // kube-apiserver's own compaction mark.
+    // The key in which kube-apiserver records its compactions.
     txn(&theirs, "ver(\"compact_rev_key\") = \"0\"", "put compact_rev_key 5", "get compact_rev_key");
     txn(&theirs, "ver(\"compact_rev_key\") = \"1\"", "put compact_rev_key 9", "get compact_rev_key");
     let compacted = revision_of(&theirs, "/registry/c");
@@ -163,11 +164,11 @@ fn gaps_missing_history_and_old_marks_are_understood_in_every_schema() {
         type Kine<'a> = (i64, &'a str, i64, i64, i64, i64, i64, Option<&'a [u8]>);
         let rows: [Kine; 12] = [
             (1, "compact_rev_key", 1, 0, 0, 20, 0, Some(b"")),
-            // Created at 3, before the compaction.
+            // This key was created at revision 3, before the compaction.
             (12, "/old", 0, 0, 3, 9, 15, Some(b"o")),
             (18, "/gone", 1, 0, 0, 0, 0, Some(b"g")),
             (21, "gap-21", 0, 1, 0, 0, 0, None),
-            // 22 is missing altogether.
+            // Revision 22 is missing altogether.
             (23, "/gone", 0, 1, 18, 18, 0, Some(b"g")),
             (24, "/old", 0, 0, 3, 12, 15, Some(b"o2")),
             (25, "compact_rev_key_apiserver", 1, 0, 0, 0, 0, Some(b"7")),
@@ -245,7 +246,7 @@ fn a_table_that_no_kine_wrote_is_refused_and_left_alone() {
     assert!(std::fs::read(&path).expect("a file") == before);
 }
 
-/// Without a WAL an idle connection holds no lock, as with a kine whose endpoint has no parameters.
+/// Without a WAL an idle connection holds no lock. This is the case for a Go kine whose endpoint has no parameters.
 #[test]
 fn a_file_without_a_wal_is_refused_while_another_process_has_it_open() {
     let dir = Dir::new();

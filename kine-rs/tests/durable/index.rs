@@ -1,4 +1,5 @@
-//! Tests the image of the index with a real process, which is killed at each step of writing an image, or whose disk fails.
+//! Tests the index image (the saved copy of the index) with a real process. The process is killed at each step of writing an
+//! image, or its disk fails.
 
 use crate::sqlite_file::{beside, fault_library, faulty};
 use proto::etcdserverpb::kv_client::KvClient;
@@ -15,7 +16,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 const ROWS: usize = 4096;
 const TRANSACTION: usize = 128;
 
-/// Puts keys and deletes every second one again; false when the server has gone.
+/// Puts keys and deletes every second key again. Returns false if the server has exited.
 fn fill(server: &Server, name: &str, keys: usize) -> bool {
     let keys: Vec<String> = (0..keys).map(|n| format!("{name}/{n:05}")).collect();
     let put = |key: &String| {
@@ -90,7 +91,8 @@ fn a_kill_at_any_step_of_an_image_leaves_a_store_that_starts() {
         server.stop();
         kills += 1;
     }
-    // There was a kill at each write, each sync, the final sync and the rename. An image is used even if its rename was cut off.
+    // There was a kill at each write, each sync, the final sync and the rename. An image is used even if the kill interrupted
+    // its rename.
     assert!(kills > 6 && images_read >= 1, "{kills} kills, {images_read} images read");
 }
 

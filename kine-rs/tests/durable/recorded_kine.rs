@@ -1,5 +1,5 @@
-//! Databases that real Go kines left when they were killed (`conformance/go-kine`). Each is taken over completely, even if the
-//! takeover is interrupted.
+//! Databases that real Go kines left when they were killed (`conformance/go-kine`). Each database is converted completely at our
+//! first start (the takeover), even if the takeover is interrupted.
 
 use crate::sqlite_file::{beside, fault_library};
 use conformance::contents::contents;
@@ -17,7 +17,8 @@ use testkit::etcdctl::Server;
 use testkit::process::stderr;
 use testkit::programs;
 
-/// One kine release of every minor version except 0.15, each with the version that the key `compact_rev_key` has in its database.
+/// One kine release of every minor version except 0.15. The number is the etcd version (change counter) of the key
+/// `compact_rev_key` in that release's database.
 const VERSIONS: [(&str, i64); 7] = [
     ("0.9.9", 0),
     ("0.10.1", 0),
@@ -114,7 +115,7 @@ fn the_data_of_every_kine_is_taken_over_completely() {
     }
 }
 
-/// `k0s restore` makes such a copy from the database in a backup archive of upstream k0s.
+/// `k0s restore` copies a Go kine's database in this way when it restores a backup archive of upstream k0s.
 #[test]
 fn a_copy_of_kines_database_has_its_keys_and_a_later_revision() {
     let dir = Dir::new();
@@ -200,7 +201,7 @@ enum End {
     Killed,
 }
 
-/// Starts our kine with a fault injected after `spared` calls. The process has always exited when this returns.
+/// Starts our kine, and injects a fault after `spared` successful calls. The process has always exited when this function returns.
 fn start_with_fault(database: &Path, library: &Path, what: &str, error: i32, spared: u32) -> End {
     let (fault, log) = (database.with_extension("fault"), database.with_extension("fault.log"));
     std::fs::write(&fault, format!("{what} {error} {spared}")).expect("room");
@@ -226,12 +227,13 @@ fn start_with_fault(database: &Path, library: &Path, what: &str, error: i32, spa
     }
 }
 
-/// Numbers of successful calls before the fault: first every number, then larger and larger steps.
+/// Numbers of successful calls before the fault. They grow by one at first, and then in larger and larger steps.
 fn spared() -> impl Iterator<Item = u32> {
     (0..4).chain((2..16).map(|power| 4_u32.pow(power)))
 }
 
-/// True if the database still belongs to the Go kine. Asserts that it is then unchanged, and otherwise completely converted.
+/// True if the database still belongs to the Go kine. Asserts that such a database is unchanged, and that any other database
+/// is completely converted.
 fn is_kines(database: &Path, rows: i64) -> bool {
     let found = Connection::open(database).expect("a database");
     let tables: BTreeSet<String> = found

@@ -1,4 +1,4 @@
-//! Snapshots in both directions: etcd serves what our server saved, and the reverse, with the same hash.
+//! Snapshots in both directions: etcd serves a snapshot that our server saved, and the reverse, with the same hash.
 
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ fn populate(server: &Server) {
     server.ctl(&["del", "a"]);
 }
 
-/// Asserts that both have the same content, now and at older revisions, the same leases and the same hash.
+/// Asserts that both servers have the same content, now and at older revisions, the same leases and the same hash.
 fn assert_same(one: &Server, other: &Server) {
     let revision = one.json(&["get", "x"])["header"]["revision"].as_i64().expect("a revision");
     assert_eq!(other.json(&["get", "x"])["header"]["revision"], revision);

@@ -105,7 +105,7 @@ fn a_database_of_format_1_is_upgraded_once() {
     connection.close().expect("closed");
     for start in 0..2 {
         let server = Server::kine(&database);
-        // The log has both starts.
+        // The log covers both starts of the server.
         assert_eq!(server.log().matches("upgraded a database of format 1").count(), 1);
         assert_eq!(server.ctl(&["get", "a", "--rev", "2", "--print-value-only"]), "one\n");
         assert_eq!(server.ctl(&["get", "a", "--print-value-only"]).len(), 9001);
@@ -271,7 +271,7 @@ fn space_goes_back_to_the_file_system_after_a_compaction() {
     server.stop();
 }
 
-/// Builds the library that makes calls fail.
+/// Builds the preloaded library that makes system calls fail.
 pub fn fault_library(dir: &Dir) -> PathBuf {
     let library = dir.join("fault.so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/durable/fault.c");
@@ -279,7 +279,8 @@ pub fn fault_library(dir: &Dir) -> PathBuf {
     library
 }
 
-/// Starts a server with the fault library. Writing a fault to the file `fault` makes its calls on the database fail.
+/// Starts a server with the fault library. Writing a fault to the file `fault` makes the server's system calls on the
+/// database fail.
 pub fn faulty(database: &Path, library: &Path, fault: &Path) -> Server {
     Server::kine_with(database, |command| {
         command.env("LD_PRELOAD", library).env("FAULT_FILE", fault);
@@ -353,10 +354,10 @@ fn a_full_disk_raises_nospace_until_there_is_space_again() {
     assert!(said.contains("database space exceeded"), "{said}");
     server.json(&["endpoint", "status"]);
     std::fs::remove_file(&fault).expect("ours");
-    // The next write is accepted, although nobody has disarmed anything.
+    // The next write is accepted, although nobody has disarmed an alarm.
     server.ctl(&["put", "k", "w"]);
     assert_eq!(server.ctl(&["alarm", "list"]), "");
-    // The alarm ends by itself, too, while nobody writes.
+    // The alarm also clears by itself while nobody writes.
     std::fs::write(&fault, format!("write {ENOSPC} 0")).expect("room");
     assert!(put().contains("database space exceeded"));
     std::fs::remove_file(&fault).expect("ours");

@@ -1,7 +1,8 @@
-//! A running group of three is upgraded member by member, under load through every member.
+//! A running group of three is upgraded member by member, while clients send requests through every member.
 //!
-//! `K0S_TEST_OLD_KINE` names the `kine` of an earlier release, and `make test-long PART=upgrade` builds each of those releases.
-//! Without the variable, both programs are this release, so only restarts are tested. `make test` upgrades only the first member.
+//! `K0S_TEST_OLD_KINE` names the `kine` binary of an earlier release. `make test-long PART=upgrade` builds the earlier releases.
+//! Without the variable, the old and the new binary are both this release, so only restarts are tested. `make test` upgrades
+//! only the first member.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -62,7 +62,7 @@ async fn under_a_steady_load_fewer_rows_are_left_to_the_next_compaction() {
     server.stop();
 }
 
-/// Each list ends only after the next list has begun, so some list is always in progress.
+/// Each list request ends only after the next has begun, so at least one list request is always in progress.
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_that_overlap_hold_back_only_the_rows_that_they_read() {
     const ROUNDS: usize = 8;

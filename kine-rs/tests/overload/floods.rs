@@ -48,7 +48,8 @@ fn a_burst_of_cancelled_requests_is_taken_and_an_endless_one_is_not() {
     let mut client = reset_rapidly(server.address(), 500);
     client.skip_streams(501);
     assert!(get(&mut client), "500 cancelled requests are no attack");
-    // hyper accepts streams between two reads, so resets count toward the limit only if they arrive faster. Retry until they do.
+    // hyper accepts streams between two reads. Resets count toward the limit only if they arrive faster than hyper accepts the
+    // streams, so retry until that happens.
     let flooded = (0..).find_map(|_| reset_rapidly(server.address(), 100_000).goaway());
     let Some(Goaway { code, reason, .. }) = flooded else { unreachable!("an endless search") };
     assert_eq!((code, reason.as_str()), (ENHANCE_YOUR_CALM, "too_many_resets"));

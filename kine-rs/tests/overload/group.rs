@@ -1,4 +1,4 @@
-//! Members of a raft group keep to the limits of a single server, also for requests that they send on to the leader.
+//! Members of a raft group enforce the same limits as a single server, also for requests that they forward to the leader.
 
 use crate::http2::{Client, DATA};
 use crate::servers::Inside;

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// Time limit for a frame.
+/// Time limit for receiving a frame.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 
 pub const DATA: u8 = 0;
@@ -56,9 +56,9 @@ pub struct Client {
     stream: TcpStream,
     received: Vec<u8>,
     next_stream: u32,
-    /// Bytes that the server accepts, by stream; 0 is the connection.
+    /// The server's flow-control windows in bytes, by stream id. Id 0 is the connection.
     windows: HashMap<u32, i64>,
-    /// Bytes that the server accepts on a new stream.
+    /// The server's initial flow-control window for a new stream, in bytes.
     first_window: i64,
     /// Frames that arrived while the client was waiting to send.
     waiting: VecDeque<Frame>,
@@ -93,7 +93,8 @@ impl Client {
         client
     }
 
-    /// Connects, and waits until our server has enlarged the connection's window, so that the client can send large requests.
+    /// Connects, and waits until our server has enlarged the connection's flow-control window, so that the client can send large
+    /// requests.
     pub fn sending(address: SocketAddr) -> Client {
         let mut client = Client::connect(address);
         client.until(|frame| frame.kind == WINDOW_UPDATE && frame.stream == 0).expect("a wide connection");
@@ -216,7 +217,8 @@ impl Client {
         }
     }
 
-    /// Reads a response to its end, opening the windows as it goes. Returns its DATA, and whether the response was complete.
+    /// Reads a response to its end, and opens the flow-control windows as needed. Returns the response's DATA, and whether the
+    /// response was complete.
     pub fn read_to_end(&mut self, stream: u32) -> (Vec<u8>, bool) {
         let mut data = Vec::new();
         loop {

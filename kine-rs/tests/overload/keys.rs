@@ -19,7 +19,7 @@ pub async fn put_all(kv: &mut KvClient<Channel>, puts: impl Iterator<Item = PutR
     while puts.peek().is_some() {
         let success = puts.by_ref().take(KEYS_PER_TXN).collect();
         let (request, begun) = (TxnRequest { success, ..Default::default() }, std::time::Instant::now());
-        // On a busy machine, a server with a short stall limit may cut this client off too. It has then not executed the request.
+        // On a busy machine, a server with a short stall limit may disconnect this client too. The request was then not executed.
         while let Err(status) = kv.txn(request.clone()).await {
             assert!(
                 status.code() == tonic::Code::ResourceExhausted && begun.elapsed() < crate::http2::DEADLINE,

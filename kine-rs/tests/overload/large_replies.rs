@@ -175,7 +175,7 @@ async fn a_large_reply_in_json_is_that_of_grpc() {
     server.stop();
 }
 
-/// The body of an answer that ends with its connection; it may come in chunks.
+/// Posts a request, and returns the response body. The body ends when the connection closes, and may be chunked.
 fn post(address: SocketAddr, path: &str, body: &str) -> String {
     let answer = testkit::http::ask(address, &format!("POST {path} HTTP/1.0\r\nHost: x\r\n"), body);
     assert_eq!(answer.status, 200, "{:?}", answer.headers);

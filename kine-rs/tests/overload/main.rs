@@ -1,6 +1,6 @@
 //! Limits on the resources that clients can use: pings, floods, large replies, clients that do not read, and many watchers.
 //!
-//! Needs `etcd` in `K0S_TEST_BIN_DIR` where a test compares with it.
+//! The tests that compare our server with etcd need `etcd` in `K0S_TEST_BIN_DIR`.
 
 mod compaction;
 mod connections;

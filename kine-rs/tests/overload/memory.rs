@@ -80,7 +80,7 @@ async fn eight_large_lists_at_once_need_less_memory_than_one_whole_list() {
 async fn hundreds_of_lists_that_nobody_reads_stay_within_the_budget_of_replies() {
     const CONNECTIONS: usize = 8;
     const STREAMS: usize = 50;
-    /// A number of replies that is too small to fill the budget, whichever kind they are.
+    /// This many replies do not fill the budget, whatever kind of reply they are.
     const HOLDERS: usize = REPLY_BYTES / (4 * MIB);
     let server = Process::kine(&[]);
     let mut kv = fill(&server).await;
@@ -123,8 +123,8 @@ async fn watches_that_nobody_reads_stay_within_the_budget_of_watches() {
     const WATCHES: usize = 64;
     const VALUE: usize = 64 << 10;
     const WRITES: usize = 80;
-    /// Memory of a stream in addition to the budget: the connection's buffer, the message that is being sent, and the least size of the
-    /// queue.
+    /// Memory of a stream in addition to the budget: the connection's buffer, the message that is being sent, and the minimum size
+    /// of the queue.
     const HELD: usize = (256 + 512 + 64) << 10;
     let server = Process::kine(&[]);
     let mut kv = KvClient::connect(server.url()).await.expect("connected");
@@ -159,7 +159,7 @@ async fn watches_that_nobody_reads_stay_within_the_budget_of_watches() {
     let allowed = WATCH_BYTES + WATCHES * HELD + SLACK;
     assert!(allowed < WATCHES * WRITES * VALUE, "the test writes more than that");
     assert!(grown < allowed, "{} MiB, allowed are {}", grown / MIB, allowed / MIB);
-    // No watch has lost an event. They are read concurrently, because they share the windows of their connections.
+    // No watch has lost an event. The watches are read concurrently, because they share their connections' flow-control windows.
     let read = watches.into_iter().zip(revisions).map(|(mut watch, revisions)| async move {
         let mut seen = Vec::new();
         while seen.len() < revisions.len() {
@@ -193,7 +193,7 @@ async fn names_of_elections_that_are_observed_stay_within_the_budget_of_requests
     assert!(grown < allowed, "{} MiB, allowed are {}", grown / MIB, allowed / MIB);
 }
 
-/// Fills one stream after another with requests up to its window, and reads no answer.
+/// Fills one stream after another with requests, up to the stream's flow-control window, and reads no answer.
 fn flood(server: &Process, path: &str, request: &impl Message, connections: usize, streams: usize) {
     let encoded = request.encode_to_vec();
     let framed = [&[0][..], &(encoded.len() as u32).to_be_bytes(), &encoded].concat();

@@ -53,7 +53,7 @@ fn watch(client: &mut Client) -> u32 {
 fn pings_are_counted(address: SocketAddr) {
     // Ping without a request in progress.
     assert_eq!(ping_too_often(&mut Client::connect(address)), too_many_pings(0));
-    // Ping after a finished request. Because of its answer, the next ping is not counted.
+    // Ping after a finished request. The server has just sent an answer, so it does not count the next ping.
     let mut client = Client::connect(address);
     let stream = get(&mut client);
     assert_eq!(ping_too_often(&mut client), too_many_pings(stream));

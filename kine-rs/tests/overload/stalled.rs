@@ -1,4 +1,4 @@
-//! Clients that do not read their replies: they hold memory up to a limit while others wait, and then they are cut off.
+//! Clients that do not read their replies. They hold memory up to a limit while other clients wait, and are then disconnected.
 
 use crate::http2::{
     Client, DATA, DEADLINE, END_HEADERS, HEADERS, PING, RST_STREAM, literal, request_headers,
@@ -57,7 +57,7 @@ async fn a_stream_that_is_not_read_is_reset_and_its_memory_is_free_again() {
     let (server, kv) = start(SOON).await;
     let mut stalled = Client::connect(server.address());
     let stream = stalled.call("/etcdserverpb.KV/Range", &everything());
-    // This list waits for memory, and gets it although the stream above is never read.
+    // This list request waits for memory, and gets it although the stream above is never read.
     assert_eq!(list(kv.clone()).await.expect("its turn came"), KEYS);
     let reset = stalled.until(|frame| frame.ends(stream)).expect("the connection goes on");
     assert_eq!(reset.kind, RST_STREAM);
@@ -107,7 +107,7 @@ async fn a_gateway_client_that_does_not_read_is_cut_off_and_its_memory_is_free_a
     server.stop();
 }
 
-/// Reads of one connection that may wait for memory.
+/// Most reads of one connection that may wait for memory.
 const WAITING_MAX: usize = 1024 / 4 * 3;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,7 +218,8 @@ async fn a_connection_that_does_not_read_its_lists_leaves_memory_to_the_others()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_replies_that_nobody_reads_are_counted_once_there_are_many() {
-    /// More than the sum of the replies that are not counted, the replies that fill the budget, and the reads that may wait.
+    /// A number of replies that exceeds the sum of three limits: small replies that don't count toward the budget, replies that
+    /// fill the budget, and reads that may wait.
     const UNREAD: usize = 4096 + ONE_REPLY / VALUE_BYTES + WAITING_MAX + 100;
     let (server, _) = start(NEVER).await;
     let mut stalled = Client::with_window(server.address(), 0);

@@ -1,4 +1,4 @@
-//! Ten thousand watchers, however they are spread: each gets its events, once, in order.
+//! Ten thousand watchers, spread over streams in different ways. Each watcher gets its events once and in order.
 
 use crate::keys::put_all;
 use crate::servers::{Inside, Process};
@@ -196,7 +196,7 @@ fn odd_ranges(count: usize) -> Vec<WatchCreateRequest> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_with_very_many_odd_ranges_refuses_no_watch_of_others() {
-    /// Limit of such ranges for all streams together. A single stream can have three quarters of it.
+    /// Limit on ranges that are neither a key nor a prefix, for all streams together. One stream can have three quarters of it.
     const MAX: usize = 8 << 10;
     const OWN: usize = MAX / 4 * 3;
     let server = Inside::start(Config::default());

@@ -1,4 +1,4 @@
-//! WebSockets: their messages and answers have the bounds of other requests and replies.
+//! WebSockets: their messages and answers have the same limits as other requests and replies.
 
 use crate::servers::Inside;
 use crate::stalled::{KEYS, NEVER, SOON, list, put, start};
@@ -119,7 +119,8 @@ async fn a_message_that_does_not_fit_in_memory_ends_its_socket() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pings_are_no_part_of_a_message() {
-    // Together these pings far exceed the size up to which a message is not counted. The socket sends nothing else meanwhile.
+    // Together these pings far exceed the size below which a message does not count toward the budget. The socket sends nothing
+    // else meanwhile.
     let connections = Connections { stall_max: SOON, ..Connections::default() };
     let server = Inside::start(Config { request_bytes: 1, connections, ..Config::default() });
     let mut socket = Socket::open(server.address(), "/v3/watch").await;

@@ -70,14 +70,14 @@ async fn streams_of_ranges_that_nobody_reads_refuse_no_update() {
     let mut reader = Client::with_window(server.address(), 1);
     let streams: Vec<u32> =
         (0..STREAMS).map(|_| reader.call("/etcdserverpb.KV/RangeStream", &everything())).collect();
-    // Some streams hold all of the memory budget, and the others wait for it.
+    // Some streams hold all of the memory budget, and the other streams wait for memory.
     let begun = |frame: &Frame| frame.kind == DATA && streams.contains(&frame.stream);
     reader.until(begun).expect("one has begun");
     updates_go_on(&mut kv).await;
     server.stop();
 }
 
-/// Leaves large replies to writes unread, until more of them are refused.
+/// Leaves large replies to writes unread, until the server refuses further writes with large replies.
 pub async fn unread_replies_refuse_only_large_ones(server: &Inside) {
     const REPLIES: usize = 60;
     let mut kv = KvClient::connect(server.url()).await.expect("connected");
@@ -85,7 +85,7 @@ pub async fn unread_replies_refuse_only_large_ones(server: &Inside) {
     let mut reader = Client::with_window(server.address(), 1);
     let streams: HashSet<u32> =
         (0..REPLIES).map(|_| reader.call("/etcdserverpb.KV/Txn", &guarded_update("large", 1))).collect();
-    // The first refusal comes when the memory for such replies is in use.
+    // The first write is refused when the memory budget for replies to writes is used up.
     reader
         .until(|frame| streams.contains(&frame.stream) && frame.ends(frame.stream))
         .expect("one is refused");

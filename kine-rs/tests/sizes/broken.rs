@@ -75,7 +75,7 @@ fn an_image_with_a_past_version_under_another_key_is_not_used() {
         let dir = tempfile::tempdir().unwrap();
         let endpoint = endpoint(dir.path());
         let opened = create(&endpoint, &rows());
-        // The live keys are right, so comparing samples of them with their rows finds nothing.
+        // The live keys are correct, so the check that compares a sample of live keys with their rows finds nothing.
         let (mut wrong, [old, rest @ ..]) = (State::default(), <[Row; 4]>::try_from(rows()).unwrap());
         wrong.put(b"c", &old.version);
         wrong.delete(b"c", 4, 0);
@@ -92,7 +92,7 @@ fn a_broken_invariant_is_named_and_the_next_start_reads_all_rows() {
     const DIR: &str = "K0S_TEST_BROKEN_STORE";
     crate::random();
     if let Some(dir) = std::env::var_os(DIR) {
-        // This test has started itself as another process.
+        // This is the child process that the test has started from its own executable.
         assert!(has_image(&raft(Path::new(&dir)).open().unwrap()));
         Tree::from_sorted([("b", ()), ("a", ())].into_iter());
         return;

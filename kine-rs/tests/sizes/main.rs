@@ -1,7 +1,8 @@
-//! Seeded tests with small thresholds (see `kine_rs::threshold`): trees of five levels, hundreds of files and sweeps of many rounds within
-//! seconds, with all invariants checked after every change. Operations come in runs, because uniform ones never empty a branch.
+//! Seeded tests with small thresholds (see `kine_rs::threshold`). Within seconds they reach trees of five levels, hundreds of
+//! files, and sweeps (removals of compacted rows) of many rounds. All invariants are checked after every change. Operations come
+//! in runs, because uniformly random operations never empty a branch.
 //!
-//! `K0S_TEST_SEED` chooses another seed; `make test-long` takes a new one in each run.
+//! `K0S_TEST_SEED` chooses another seed; `make test-long` takes a new seed each time.
 
 #![cfg(debug_assertions)]
 

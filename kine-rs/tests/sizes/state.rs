@@ -1,5 +1,5 @@
-//! Compares the index with a list of all versions of each key, while sweeps run in rounds and the index is reloaded from
-//! images and rows.
+//! Compares the index with a list of all versions of each key, while compacted rows are removed in rounds (sweeps) and the
+//! index is reloaded from images and rows.
 
 use kine_rs::batch::{Batch, Record, Row, Version};
 use kine_rs::mvcc::image::{self, ImageId};

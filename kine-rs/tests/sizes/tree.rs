@@ -52,7 +52,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// The low bits of a record are the number of its key. Its varint has any length.
+    /// The low bits of a record are the number of its key. The record's varint encoding can have any length.
     fn insert(&mut self, run: Range<u64>, random: &mut StdRng) {
         for number in in_any_order(run, random) {
             let record = Number(random.random::<u64>() >> random.random_range(0..64) << 16 | number);
@@ -148,7 +148,7 @@ fn a_tree_of_five_levels_behaves_like_an_ordered_map() {
     let mut pair = Pair::default();
     let mut highest = 0;
     for _ in 0..ROUNDS {
-        // In ascending order, which leaves branches half full.
+        // Insert in ascending order, which leaves branches half full.
         (0..KEYS).for_each(|number| pair.insert(number..number + 1, random));
         highest = highest.max(pair.tree.height());
         let frozen = pair.clone();

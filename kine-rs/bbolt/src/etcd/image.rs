@@ -1,7 +1,7 @@
-//! Everything in a snapshot except the revision records, and its translation to and from bucket records.
+//! The [`Image`] of a snapshot, which is everything except the revision records, and its translation to and from bucket records.
 //!
-//! Invariant: records of known buckets are written byte for byte as they were read. Unknown ones (a bucket or a setting of a
-//! later etcd) are listed by name in [`Image::unknown`], so that a restore can report what it leaves out.
+//! Invariant: records of known buckets are written byte for byte as they were read. Unknown buckets and settings, which a later
+//! etcd may add, are listed by name in [`Image::unknown`], so that a restore can report what it leaves out.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ pub struct Meta {
     pub term: u64,
     /// Revision of the last compaction that was requested.
     pub scheduled_compact: Option<i64>,
-    /// Revision of the last compaction whose records are gone.
+    /// Revision of the last compaction that has finished removing its records.
     pub finished_compact: Option<i64>,
     pub conf_state: Option<ConfState>,
     /// For example `3.7.0`. etcd before 3.6 stores no storage version.
@@ -93,21 +93,21 @@ pub struct LeaseRecord {
 /// The bucket `auth`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Auth {
-    /// `None`: authentication was never turned on.
+    /// `None` if authentication was never turned on.
     pub enabled: Option<bool>,
-    /// Starts at 1. A revision of 0 is not written.
+    /// The auth revision, which starts at 1. A revision of 0 is not written.
     pub revision: u64,
 }
 
 /// The bucket `cluster`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Such as `3.7.0`.
+    /// The cluster version, such as `3.7.0`.
     pub version: Option<String>,
     pub downgrade: Option<Downgrade>,
 }
 
-/// A downgrade that is in progress, or the last one.
+/// A downgrade that is in progress, or else the last downgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Downgrade {

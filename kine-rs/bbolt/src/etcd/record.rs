@@ -1,4 +1,5 @@
-//! The key of a revision record, and the length and encoding of its protobuf `KeyValue`, computed without the client's value.
+//! The key of a revision record, and the encoding of the record's protobuf `KeyValue`. The length and layout of that encoding
+//! can be computed without loading the client's value.
 
 use std::ops::Range;
 
@@ -12,7 +13,7 @@ const PLAIN_LEN: usize = 17;
 pub const MARKED_LEN: usize = 18;
 const TOMBSTONE: u8 = b't';
 
-/// Key of a record in the bucket `key`. Its order is the order of the encoded keys.
+/// Key of a record in the bucket `key`. Values of this type sort in the same order as their encoded bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordKey {
     /// The revision; never negative.
@@ -79,8 +80,8 @@ impl RecordKey {
     }
 }
 
-/// The fields of a protobuf `KeyValue` that determine its encoded length. A planner needs only these, and the key index
-/// knows them without loading the value.
+/// The fields of a protobuf `KeyValue` that determine its encoded length. A snapshot planner needs only these fields, and the
+/// store's index knows them without loading the value.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeyValueLen {
     pub key_len: usize,

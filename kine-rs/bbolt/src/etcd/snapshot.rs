@@ -5,7 +5,7 @@
 //! once, in the planner, so it may change between the passes. The records must not change. etcd's stream consists of the file,
 //! followed by the file's digest in a separate message.
 //!
-//! Reading checks the trailer before it trusts anything.
+//! The reader checks the digest at the end of the file (the trailer) before it trusts any content.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -22,7 +22,7 @@ use crate::{
 /// take 30 MB.
 const IMAGE_BYTES_MAX: usize = 512 << 20;
 
-/// The first pass over a store.
+/// The first pass over a store, which computes the layout of the snapshot from the lengths of the records.
 ///
 /// This type and those below do not implement `Debug`, because the image contains password hashes.
 pub struct SnapshotPlanner {
@@ -67,13 +67,13 @@ impl SnapshotPlanner {
 }
 
 impl SnapshotPlan {
-    /// Length of the database file in bytes, without the digest: `remaining_bytes` before the first blob.
+    /// Length of the database file in bytes, without the digest. This is the stream's `remaining_bytes` before its first blob.
     pub fn file_len(&self) -> u64 {
         self.plan.file_len()
     }
 }
 
-/// The second pass over a store.
+/// The second pass over a store, which writes the snapshot.
 pub struct SnapshotWriter<W> {
     writer: Writer<W>,
     buckets: BTreeMap<&'static str, ImageBucket>,
@@ -146,9 +146,9 @@ pub enum SnapshotReadError {
 /// Decides whether the digest at the end of a file is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrailerPolicy {
-    /// Saved by the Snapshot RPC: the digest must be there and match.
+    /// For a file that the Snapshot RPC has sent. The digest must be present and must match.
     Required,
-    /// Copied from a data directory (`member/snap/db`): there is no digest.
+    /// For a file that was copied from a data directory (`member/snap/db`). Such a file has no digest.
     Skipped,
 }
 
@@ -163,15 +163,15 @@ pub struct SnapshotReader<S> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RevisionRecord<'a> {
     pub key: RecordKey,
-    /// Empty in the record that `etcdutl snapshot restore --bump-revision` adds: it only raises the revision.
+    /// This is empty in the record that `etcdutl snapshot restore --bump-revision` adds, which only raises the revision.
     pub value: &'a [u8],
 }
 
 impl<S: ReadAt> SnapshotReader<S> {
-    /// Checks the digest if asked to, and reads everything but the revision records.
+    /// Checks the digest if `trailer` requires it, and reads everything except the revision records.
     ///
     /// # Errors
-    /// The digest is missing or wrong; the file is damaged, not etcd's, or its image is too large.
+    /// If the digest is missing or wrong, the file is damaged or was not written by etcd, or its [`Image`] is too large.
     pub fn open(source: S, trailer: TrailerPolicy) -> Result<Self, SnapshotReadError> {
         if trailer == TrailerPolicy::Required {
             verify_trailer(&source)?;

@@ -22,7 +22,7 @@ const PIECE_BYTES: usize = 32 << 10;
 
 /// A part of a response.
 struct Part {
-    /// The response without its events, and its full length. Only the first part has this.
+    /// The response without its events, and the length of the whole response. Only the first part of a response has this.
     head: Option<(WatchResponse, usize)>,
     events: Vec<Bytes>,
 }
@@ -153,7 +153,7 @@ fn in_one_response(api: &Api, mut long: Long) -> impl Stream<Item = Result<Part,
     }
 }
 
-/// Returns `Unavailable`, so that the client resumes its watch. It then learns whether the revision was compacted.
+/// Returns `Unavailable`, so that the client resumes its watch. The client then learns whether the revision was compacted.
 fn unreadable(error: ReadError) -> Status {
     Status::unavailable(format!("etcdserver: the events of a revision cannot be read: {error}"))
 }

@@ -1,8 +1,8 @@
 //! Converts the rows of the Go kine's table to our rows when a database is taken over. The backends do all the I/O.
 //!
 //! Revisions, keys, values, create revisions and the history since the last compaction stay as they are, so clients resume their
-//! watches. kine does not store versions, so they are counted from what is left of a key's history. In kine, a lease is only a
-//! number of seconds stored with a key. That number becomes both the time to live and the id of a lease.
+//! watches. kine does not store a key's version counter, so the counter is derived from what is left of the key's history. In
+//! kine, a lease is only a number of seconds stored with a key. That number becomes both the time to live and the id of a lease.
 
 use crate::about::TTL_MIN_SECONDS;
 use crate::batch::{Record, Row, TTL_MAX_SECONDS, Version};
@@ -13,16 +13,16 @@ use std::collections::{BTreeSet, HashMap};
 /// Name of kine's table. The takeover renames it to `KEPT`.
 pub const TABLE: &str = "kine";
 pub const KEPT: &str = "kine_before_takeover";
-/// Statement that creates a table with kine's name which no kine can use. Without that table, a kine that is started by
-/// mistake would create its own table and serve an empty store, and kubelets would kill all pods. The statement is valid in
-/// all supported databases.
+/// Statement that creates a table with the name of kine's table, but with columns that no Go kine can use. Without that table, a
+/// Go kine that is started by mistake would create its own table and serve an empty store, and kubelets would kill all pods. The
+/// statement is valid in all supported databases.
 pub const RESERVE: &str = "CREATE TABLE IF NOT EXISTS kine (reserved INTEGER PRIMARY KEY)";
 /// Name of the row whose `prev_revision` is kine's compact revision. The row is not a client's key.
 const COMPACT_ROW: &[u8] = b"compact_rev_key";
 /// Name under which kine stores the key that kube-apiserver calls `compact_rev_key`. The stored value is `version|value`.
 const APISERVER_KEY: &[u8] = b"compact_rev_key_apiserver";
 
-/// Reason why the table can't be from a kine.
+/// The reason why the Go kine cannot have written this table.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsound {
     #[error("row {0} of table kine has no name or is out of order")]
@@ -112,7 +112,7 @@ impl Lives {
         }))
     }
 
-    /// Notes that history is missing: the change replaces a version that is not in the table, although it was not compacted.
+    /// Notes that history is missing: this change replaces an earlier row of its key that is neither in the table nor compacted.
     fn miss(&mut self, change: &KineRow) {
         let before = self.keys.get(&change.name).map_or(0, |life| life.mod_revision);
         if !change.created && change.prev_revision > before.max(self.whole_since) {
@@ -124,7 +124,7 @@ impl Lives {
         let revision = change.revision;
         let life = self.keys.entry(change.name.clone()).or_insert_with(|| {
             let is_update = !change.created && (1..revision).contains(&change.create_revision);
-            // The key's earlier versions are gone, so count this update as its second version.
+            // The key's earlier rows are gone, so give this update the version number 2.
             let (create_revision, before) =
                 if is_update { (change.create_revision, 1) } else { (revision, 0) };
             Life { create_revision, mod_revision: 0, version: before, lease: 0 }
@@ -135,7 +135,7 @@ impl Lives {
         life
     }
 
-    /// Returns all records and the store's revision. The revision is at least `highest`, which kine has already used.
+    /// Returns all records and the store's revision. That revision is at least `highest`, the highest one that kine has used.
     pub fn finish(self, highest: i64) -> Result<(Vec<Record>, i64), Unsound> {
         let compacted = self.whole_since;
         let revision = self.last.max(highest).max(compacted).max(1);
@@ -156,7 +156,7 @@ impl Lives {
     }
 }
 
-/// Splits `version|value`. Older releases of kine store only the version, which implies the value "0".
+/// Splits `version|value`. Older releases of kine store only the version number, which implies the value "0".
 fn split(stored: &[u8]) -> (i64, Vec<u8>) {
     let (version, value) = match stored.iter().position(|byte| *byte == b'|') {
         Some(at) => (&stored[..at], &stored[at + 1..]),

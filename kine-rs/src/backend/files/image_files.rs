@@ -1,4 +1,4 @@
-//! The two files for images of the index: the image in use, and the next image while it is being written.
+//! The two files for images (copies) of the index: the image in use, and the next image while it is being written.
 //!
 //! Once an image is durable, the store records the image's random id ("names" the image). So a file cannot be mistaken for an
 //! older or newer image, whichever of the two file names it has.
@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// No image is written if less space than this would be left on the file system, because rows need the space more.
 const SPACE_KEPT_BYTES: u64 = 256 << 20;
 
-/// `current` is the image in use. `new` is being written, or the store has just named it and it is about to replace
-/// `current`.
+/// `current` is the file of the image in use. `new` is the file of the next image. That image is either being written, or the
+/// store has just recorded its id and it is about to replace `current`.
 #[derive(Clone, Debug)]
 pub struct ImageFiles {
     current: PathBuf,
@@ -81,7 +81,7 @@ impl ImageStore for ImageFiles {
         written.map(|()| id).map_err(named)
     }
 
-    /// Needs no sync, because a start looks for the image under both names.
+    /// The rename needs no sync, because a start looks for the image under both names.
     fn adopt(&mut self) -> io::Result<()> {
         std::fs::rename(&self.new, &self.current)
     }

@@ -45,7 +45,7 @@ impl LockFile {
         let executable = std::env::current_exe().unwrap_or_default();
         let owner = format!("process {} ({})\n", std::process::id(), executable.display());
         match file.write_all_at(owner.as_bytes(), 0).and_then(|()| file.set_len(owner.len() as u64)) {
-            // A store must start on a full disk, too.
+            // Ignore this error, because a store must be able to start on a full disk.
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {}
             written => written.map_err(failed)?,
         }

@@ -1,11 +1,11 @@
-//! Brings a state that was read from an image up to date, by applying the store's records and the rows written after the image.
+//! Updates a state that was read from an index image, by applying the store's records and the rows written after the image.
 
 use crate::batch::{Batch, Record, Row, Version};
 use crate::mvcc::State;
 use crate::threshold::Threshold;
 use bytes::Bytes;
 
-/// Rows absorbed at a time.
+/// The number of rows that are applied to the state at a time.
 const ROWS_MAX: Threshold = Threshold::new(4096, 4);
 
 /// The image and the later rows together leave a gap in a key's history. Only rebuilding the state from all rows shows
@@ -21,7 +21,7 @@ pub struct Replay {
 
 impl Replay {
     pub fn new(mut state: State, records: &[Record]) -> Self {
-        // Leases first: keys are attached to them.
+        // Apply the records first, because keys are attached to the leases among them.
         records.iter().for_each(|record| state.assign(record));
         Replay { state, batch: Batch::default() }
     }

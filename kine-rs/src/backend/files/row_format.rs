@@ -19,10 +19,11 @@ pub const TRAILER_BYTES: usize = 72;
 const RECORD_HEADER_BYTES: usize = 9;
 /// Records begin at offsets that are multiples of this.
 pub const ALIGNMENT: u64 = 8;
-/// Limit on a record's content. It exceeds any entry of the raft log, so a record that claims to be longer is damaged.
+/// Limit on the size of a record's content. The limit exceeds the size of any raft log entry, so a record that claims to be
+/// longer is damaged.
 const CONTENT_BYTES_MAX: usize = 128 << 20;
 
-/// Position in the raft log up to which rows and records are complete.
+/// The position in the raft log up to which all entries have been stored as rows and records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     pub index: u64,
@@ -38,10 +39,10 @@ pub struct Commit {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Id of the directory, random.
+    /// The random id of the directory of row files.
     pub id: u64,
     pub sequence: u64,
-    /// No row of the file has a lower location.
+    /// A lower bound of the locations (row numbers) in this file.
     pub first: Location,
 }
 
@@ -94,7 +95,7 @@ enum Kind {
 pub enum Record<'a> {
     Row(RowRef<'a>),
     Stored(StoredRecord),
-    /// Id of the image of the index that matches the rows.
+    /// The id of the index image that matches the rows.
     Image(ImageId),
     Commit(Commit),
 }
@@ -221,7 +222,7 @@ pub struct Trailer {
     /// End of the records, where the table begins.
     pub records_end: u64,
     pub commit: Commit,
-    /// This file replaces the files up to this sequence number.
+    /// This file replaces the files whose sequence numbers go up to this number.
     pub replaces: u64,
     /// Revision of the first row, or 0 if the file has no rows.
     pub first_revision: i64,

@@ -18,12 +18,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Marker file beside the log of a member that began with data. That data is in no log entry, so the log cannot restore
-/// lost rows.
+/// Marker file beside the log of a member that began with existing data. That data is in no log entry, so the log cannot
+/// restore the rows if they are lost.
 const BEGAN_WITH_DATA: &str = "began-with-data";
 
-/// Creates a log whose only member is `member`, with the id from `past`. It can be repeated after a crash, because the
-/// identity is written last.
+/// Creates a log whose only member is `member`, with the id from `past`. The call can be repeated after a crash, because the
+/// identity file is written last.
 pub fn continue_from(past: Past, member: RaftMember, log_dir: &Path) -> io::Result<()> {
     let disk = Disk::open(log_dir)?;
     let owner = Owner { cluster: past.cluster_id, member: past.member_id };
@@ -32,7 +32,7 @@ pub fn continue_from(past: Past, member: RaftMember, log_dir: &Path) -> io::Resu
     if contents.start.membership.is_empty() {
         let (index, term) = (past.index.max(1), past.term.max(1));
         let membership = Arc::new(Membership::new(vec![RaftMember { id: owner.member, ..member }]));
-        // The rows have not applied any log entry, but they contain everything up to `index`.
+        // No log entry has been applied to the rows, but the rows already contain everything up to `index`.
         let condition = Condition { state: Some(0), ..Condition::default() };
         let start = checkpoint(Kind::Reset, &Position { index, term, membership }, condition);
         log.write(&[start, vote_record(Vote { term, member: 0, commit: index })])?;
@@ -50,13 +50,13 @@ pub(super) fn mark(log_dir: &Path, state: &State) -> io::Result<()> {
     sync_directory(log_dir)
 }
 
-/// True if a member that began with data has no rows.
+/// True if a member that began with existing data has lost its row files.
 pub(super) fn has_lost_rows(log_dir: &Path, rows: &Path) -> bool {
     let has_files = std::fs::read_dir(rows).map_or(rows.exists(), |mut files| files.next().is_some());
     !has_files && log_dir.join(BEGAN_WITH_DATA).exists() && rowfiles::content(rows) == Content::Nothing
 }
 
-/// Removes the log of a member that has never served, and its identity.
+/// Removes the log and the identity file of a member that has never served clients.
 pub(super) fn abandon(log_dir: &Path) -> io::Result<()> {
     if !log_dir.exists() {
         return Ok(());

@@ -17,9 +17,9 @@ pub enum DataDirState {
     Joining,
     /// Only the files of a real etcd.
     Etcd,
-    /// A SQLite database: ours, of any release, or the Go kine's. A conversion from or to it may have been interrupted.
+    /// A SQLite database, written by any of our releases or by the Go kine. A conversion from or to SQLite may have been interrupted.
     Database,
-    /// Rows from a snapshot or from a real etcd, of a member that has never started.
+    /// Rows that came from a snapshot or from a real etcd. The member has never started.
     Restored,
     /// A member of a raft group.
     Member,
@@ -30,8 +30,8 @@ pub enum DataDirError {
     #[error("cannot read {path}: {error}")]
     Read { path: PathBuf, error: io::Error },
     #[error(
-        "two stores are side by side, and neither was changed: the SQLite database {database}, and the member in {rows} and {log}. To \
-         continue with the member, move the database away, with its -wal file; to continue with the database, move both directories away"
+        "two stores are side by side, and neither was changed: the SQLite database {database}, and a raft member's data in {rows} and {log}. To \
+         continue with the raft data, move the database away, with its -wal file; to continue with the database, move both directories away"
     )]
     TwoStores { database: PathBuf, rows: PathBuf, log: PathBuf },
     #[error(
@@ -74,7 +74,7 @@ impl DataDirState {
             }
             (None, true, Content::Nothing) | (_, true, Content::Imported) => Ok(DataDirState::Database),
             (_, true, _) => Err(DataDirError::TwoStores { database, rows, log }),
-            // Only the identity file is lost, and the log itself says which member owns it.
+            // Only the identity file is lost. The log itself still says which member owns the log.
             (_, false, Content::Used) if log_owner(&log).map_err(unreadable)?.is_some() => {
                 Ok(DataDirState::Member)
             }
@@ -91,8 +91,8 @@ impl DataDirState {
     }
 }
 
-/// The path to which a conversion to SQLite renames the member's log. That rename commits the conversion, and the directory
-/// exists until the conversion has finished.
+/// The path to which a conversion to SQLite renames the member's log directory. That rename commits the conversion, and the
+/// renamed directory exists until the conversion has finished.
 pub(crate) fn unfinished_log(member: &RaftOptions) -> PathBuf {
     beside(&member.log_dir, ".converted")
 }

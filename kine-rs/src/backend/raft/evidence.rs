@@ -1,4 +1,4 @@
-//! Keeps a member's rows for diagnosis when they differed from the majority's. Only the latest such copy is kept.
+//! Keeps a copy of a member's rows for diagnosis when they differ from the rows of the majority. Only the latest copy is kept.
 
 use crate::backend::{beside, rows_directory};
 use std::path::{Path, PathBuf};

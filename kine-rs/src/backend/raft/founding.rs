@@ -1,4 +1,4 @@
-//! The digest by which founders of a group find out whether they begin with the same data.
+//! The digest with which the initial members of a raft group check that they all begin with the same data.
 
 use crate::backend::interface::{ReadError, RowReader};
 use crate::backend::kept::{KeptRows, PIECE_BYTES_MAX};
@@ -7,7 +7,7 @@ use crate::mvcc::State;
 use crc32c::crc32c_append;
 use raftstore::membership::Lineage;
 
-/// Computes the digest by reading all rows. It includes their locations, because batches refer to rows by location.
+/// Computes the digest by reading all rows. The digest includes the rows' locations, because batches refer to rows by location.
 pub fn digest(state: &State, reader: &dyn RowReader) -> Result<u64, ReadError> {
     let records = |state: &State| -> Vec<Record> {
         state.records().into_iter().filter(|record| !matches!(record, Record::PeerUrls(_))).collect()

@@ -41,7 +41,7 @@ impl Mailbox {
         if self.listener.set(listener).is_err() {
             unreachable!("there is one driver");
         }
-        // Wake the driver for any events that arrived before it listened.
+        // Wake the driver for any events that arrived before it began to listen.
         wake();
     }
 
@@ -64,7 +64,7 @@ impl Mailbox {
 
 impl StateMachine for Mailbox {
     fn deliver(&self, mut events: Vec<Event>) {
-        // Answer a read here if its state is already published, because the driver may be busy with later batches or
+        // Answer a read here if the state that it needs is already published, because the driver may be busy with later batches or
         // waiting for the disk.
         if let Some(listener) = self.listener.get()
             && let Some(&Event::Readable { ticket, index }) = events.last()

@@ -26,11 +26,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// Limit on the connections from non-members to the peer addresses that wait for the server. Further connections are
-/// closed.
+/// Non-members may connect to the peer addresses. At most this many such connections wait for the server to accept them, and
+/// further connections are closed.
 const STRANGERS_MAX: usize = 64;
 
-/// Marks the directory as one that joins a group. From now on it can't found one, not even after a crash.
+/// Marks the directory as belonging to a member that joins an existing group. From now on the member cannot create a new group,
+/// not even after a crash.
 pub fn mark_joining(log_dir: &Path) -> io::Result<()> {
     raftstore::start::mark_joining(&Disk::open(log_dir)?)
 }
@@ -180,7 +181,7 @@ fn open_log(config: raftstore::Config) -> Result<raftstore::Stopped, raftstore::
     raftstore::open_with_segments(config, continuation::segment_bytes())
 }
 
-/// Writes the identity of a member again if its file is lost, so that the settings of a first start have no effect.
+/// Writes a member's identity file again if it is lost, so that the settings for a first start have no effect.
 fn restore_identity(log_dir: &Path) -> io::Result<()> {
     if data_dir::identity(log_dir)?.is_none()
         && let Some(owner) = data_dir::log_owner(log_dir)?
@@ -230,8 +231,8 @@ fn bind(peer_url: &str) -> io::Result<raftstore::Listener> {
     }
 }
 
-/// Opens the rows of a member, and returns the log position that they have applied. If they are damaged or missing and
-/// other members exist, they are set aside and replaced by empty rows, and the position is `None`.
+/// Opens the rows of a member, and returns the log position up to which they are complete. If the rows are damaged or missing
+/// and other members exist, the rows are set aside and replaced by empty rows, and the position is `None`.
 fn open_rows(
     options: &Options,
     rows: &rowfiles::Options,
@@ -258,7 +259,7 @@ fn open_rows(
     let Some(problem) = problem.filter(|_| log.has_others()) else {
         let opened = opened?;
         if rowfiles::is_set_aside(&rows.dir) {
-            // Refuse to start: a lone member would continue without any data, and the damaged files would be removed.
+            // Refuse to start. Otherwise a lone member would continue without any data, and the damaged files would be removed.
             return Err(rowfiles::OpenError::Damaged { path: rows.dir.clone() }.into());
         }
         let applied = applied(&opened.state);

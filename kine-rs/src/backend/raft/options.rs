@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// etcd's defaults.
+/// The defaults of etcd's heartbeat interval and election timeout.
 const HEARTBEAT: Duration = Duration::from_millis(100);
 const ELECTION: Duration = Duration::from_millis(1000);
 const LEARNERS_MAX: usize = 1;
@@ -19,18 +19,18 @@ const LEARNERS_MAX: usize = 1;
 pub struct Options {
     /// Directory of the log.
     pub log_dir: PathBuf,
-    /// Path of the database that this member had before it was replicated. The rows are beside it.
+    /// Path of the SQLite database that this member had before it was replicated. The directory of row files is beside this path.
     pub database: PathBuf,
-    /// True if rows are synced. The log always is.
+    /// True if the row files are synced. The log is always synced.
     pub fsync: bool,
     pub start: Start,
     /// Continue as the only member. This is for when the other members are permanently lost.
     pub force_new_cluster: bool,
     /// Peer URLs to listen on: `https://HOST:PORT`, `unix://PATH`.
     pub listen: Vec<String>,
-    /// Peer URL at which the other members can reach this member now. `None` means the URL in the membership.
+    /// Peer URL at which the other members can reach this member now. `None` means the URL that the group's membership records.
     pub advertised: Option<String>,
-    /// Addresses at which other members are looked for, besides those in the membership.
+    /// Addresses at which to look for other members, in addition to the addresses that the membership records.
     pub suggestions: Suggestions,
     /// If another process is using a peer address, start without that address instead of failing.
     pub may_be_unreachable: bool,
@@ -38,14 +38,14 @@ pub struct Options {
     pub tls: Option<TlsFiles>,
     pub heartbeat: Duration,
     pub election: Duration,
-    /// Learners that the group may have at a time.
+    /// The maximum number of learners that the group may have at a time.
     pub learners_max: usize,
     /// Time for which a quorum must have been connected before a member is added or removed, see
     /// [`raftstore::Config::connected_for`].
     pub connected_for: Option<Duration>,
     /// Notified when this member is removed from the group. If it is `None`, the process exits instead.
     pub removal: Option<Removal>,
-    /// This member's level, which says which kinds of records it knows. Tests lower it to imitate an older release.
+    /// This member's format level, which says which kinds of stored records it can read. Tests lower it to imitate an older release.
     pub level: u32,
 }
 
@@ -66,7 +66,7 @@ impl PartialEq for Removal {
     }
 }
 
-/// Peer URLs at which to look for other members. They can be set before or after this member starts. Clones share the list.
+/// Peer URLs at which to look for other members. The URLs can be set before or after this member starts. Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub struct Suggestions(Arc<Mutex<Suggested>>);
 

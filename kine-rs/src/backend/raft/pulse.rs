@@ -1,8 +1,8 @@
 //! Tells the raft log whether the driver and the threads that serve requests are making progress, so that a leader steps down
 //! if they hang.
 //!
-//! The driver makes progress if it begins new turns. During one long turn it counts as making progress while it uses CPU time:
-//! deleting a million keys takes seconds, and would take as long on the next leader.
+//! The driver makes progress if it begins new turns, that is, passes of its loop. During one long turn, the driver counts as
+//! making progress while it uses CPU time: deleting a million keys takes seconds, and would take as long on the next leader.
 
 use crate::backend::interface::PeerRequest;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// A turn that takes longer than this counts as hung, even if it uses CPU time.
 const TURN_MAX: Duration = Duration::from_secs(60);
-/// Number of calls of `Pulse::works` without progress after which the driver is woken, in case it is only idle.
+/// The driver is woken after this many calls of `Pulse::works` without progress, because it may only be idle.
 const QUIET_QUESTIONS: u32 = 3;
 
 #[derive(Default)]
@@ -47,7 +47,7 @@ impl Pulse {
         result
     }
 
-    /// Returns false if the driver has made no progress even though an earlier call woke it with `wake`.
+    /// Returns false if the driver has made no progress, even though an earlier call of this function woke the driver with `wake`.
     pub fn works(&self, wake: impl FnOnce()) -> bool {
         let Some(clock) = self.clock.get() else { return true };
         let (turns, now) = (self.turns.load(Ordering::Relaxed), Instant::now());
@@ -78,8 +78,8 @@ pub struct Pings {
 }
 
 impl Pings {
-    /// Returns false while a ping is pending, unless no ping has ever been answered. Otherwise sends a new ping every few
-    /// calls.
+    /// Returns false while a ping is pending, except before the first answer to any ping. If no ping is pending, sends a new ping
+    /// every few calls.
     pub fn are_answered(&self, serve: impl FnOnce(PeerRequest)) -> bool {
         if Arc::strong_count(&self.has_answered) > 1 {
             return !self.has_answered.load(Ordering::Relaxed);

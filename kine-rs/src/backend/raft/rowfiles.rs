@@ -1,8 +1,8 @@
-//! Rows in append-only files, for a store whose batches are ordered and made durable by a log elsewhere.
+//! Rows in append-only files, for a store whose batches are ordered and made durable by a separate log.
 //!
-//! A row is written once. Compaction only marks it as dead in memory; a thread copies the live rows of files that are mostly dead
-//! into new ones. `docs/internals/formats/row-files.md` describes the files and says why no crash can lose a row or bring a
-//! deleted key back.
+//! A row is written once. Compaction only marks it as dead in memory. A thread then copies the live rows out of files that have
+//! mostly dead rows, into new files. `docs/internals/formats/row-files.md` describes the files and says why no crash can lose a
+//! row or bring a deleted key back.
 //!
 //! `writer` belongs to the driver's thread, `files` is shared with all readers, and `sync` and `rewrite` have a thread each.
 //! The row files know nothing about keys and leases: only `mvcc` does.
@@ -42,7 +42,7 @@ pub struct Options {
     pub dir: PathBuf,
     /// Turn this off only in tests: without fsync, a power cut can lose rows that the log has already purged.
     pub fsync: bool,
-    /// Size at which a file is complete and the next file begins. The records at the start of the file don't count.
+    /// Size at which a file is complete and the next file begins. The copy of the store's records at the file's start is not counted.
     pub file_bytes: u64,
 }
 

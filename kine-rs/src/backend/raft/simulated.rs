@@ -1,9 +1,9 @@
-//! Runs the real state and the real row files in the simulator of `raftstore`, on a simulated disk that loses unsynced data.
+//! Runs the real state machine and the real row files in the simulator of `raftstore`, on a simulated disk that loses unsynced data.
 //!
-//! Each write of the simulator becomes real commands: a put of its register, together with a random put, deletion, lease
-//! operation or compaction. Batches are encoded, checked against their link, stored, swept, rewritten, recovered and
-//! transferred by the code that a member runs. The simulator takes the place of the driver's thread and of the background
-//! threads.
+//! Each write of the simulator becomes real commands: a put of the simulator's register, together with a random put, deletion,
+//! lease operation or compaction. The code that a real member runs encodes the batches, checks that they continue the history,
+//! and stores, compacts, rewrites, recovers and transfers them. The simulator takes the place of the driver's thread and of the
+//! background threads.
 
 mod disk;
 
@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use tempfile::TempDir;
 
-/// Number of seeds for each kind of plan: `SEEDS` in `make test`, and `SEEDS_LONG` in `make test-long`.
+/// Number of seeds for each kind of simulation: `SEEDS` in `make test`, and `SEEDS_LONG` in `make test-long`.
 const SEEDS: u64 = 20;
 const SEEDS_LONG: u64 = 1000;
 
@@ -57,7 +57,7 @@ struct Process {
     files: Arc<RowFiles>,
     state: State,
     link: Link,
-    /// The state and the link after the writes that were evaluated.
+    /// The state, and the end of the history, after the writes that were evaluated.
     newest: (Machine, Link),
     saves: u64,
 }

@@ -1,9 +1,9 @@
 //! Sends a whole store to another member, and receives it there.
 //!
 //! The stream begins with the store's position in the log: index and term, 8 bytes each. Encoded batches follow, each preceded
-//! by its length in 4 bytes. The first batch has all records, and its link is the end of the history. The other batches have
-//! the rows, in the order of their locations. Numbers are big endian. The stream is cut into chunks regardless of where a batch
-//! ends.
+//! by its length in 4 bytes. The first batch has all records, and its `Link` describes the end of the store's history. The other
+//! batches have the rows, in the order of their locations. Numbers are big endian. The stream is cut into chunks regardless of
+//! where a batch ends.
 
 use super::rowfiles::{Applied, OpenError, Receiver};
 use crate::backend::interface::RowReader;
@@ -26,7 +26,7 @@ const PLACE_BYTES: usize = 16;
 
 static RECEIVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// Bytes of the newest copy of a store that this process has received so far. The sender does not know the total.
+/// The number of bytes received so far in the latest transfer of a store to this process. The sender does not know the total size.
 pub fn received_bytes() -> u64 {
     RECEIVED_BYTES.load(Ordering::Relaxed)
 }
@@ -67,7 +67,7 @@ impl Outgoing {
         };
         self.pass = Some(pass);
         BYTES_MAX.note(rows.iter().map(|row| row.value.len()).sum::<usize>());
-        // A batch has rows with consecutive locations only.
+        // The rows of one batch must have consecutive locations.
         for run in rows.chunk_by(|a, b| a.version.location + 1 == b.version.location) {
             self.put(&Batch { rows: run.to_vec(), ..Batch::default() }, None);
         }
@@ -96,7 +96,7 @@ pub struct Incoming {
     receiver: Receiver,
     /// `None` until the beginning of the stream has come.
     applied: Option<Applied>,
-    /// The end of the history. Older releases don't send it.
+    /// The revision, next location and checksum at the end of the store's history. Older releases don't send this.
     end: Option<Link>,
     pending: BytesMut,
 }

@@ -32,13 +32,13 @@ pub(super) enum Route {
     Only(Target),
 }
 
-/// Index of a host, and one of its IP addresses unless it is a Unix socket.
+/// The index of a host in the endpoint's list, and one of the host's IP addresses. A Unix socket has no IP address.
 pub(super) type Target = (usize, Option<SocketAddr>);
 
 struct Parsed {
     settings: Settings,
     learned: Mutex<Learned>,
-    /// Name of the database in messages.
+    /// The name by which messages refer to the database.
     place: String,
     /// The input from which the address was parsed, used to compare addresses. It can contain a password.
     source: (String, Tls),
@@ -51,15 +51,15 @@ pub(super) struct Learned {
     /// Index of the host of the last login. That host and its IP address `last_address` are tried first.
     pub last_host: usize,
     pub last_address: Option<SocketAddr>,
-    /// The server of the last login did not have the store as this process knows it, so that server is tried last instead.
+    /// True if the server of the last login had a store that did not match what this process knows. That server is then tried last.
     pub is_last_doubted: bool,
     /// Number of logins that reached a different writable server than the previous login did.
     pub server_changes: u64,
-    /// See `floor`.
+    /// The batch that a server must have before the store may continue on that server after a failover. See `floor`.
     pub floor: Option<Place>,
-    /// A login has gone through a pooler.
+    /// True if a login has gone through a connection pooler.
     pub has_pooler: bool,
-    /// The warning that the server's TLS cannot be used has been logged.
+    /// True once this process has logged the warning that the server's TLS cannot be used.
     pub has_reported_plain: bool,
     /// The file in which this process notes its last batch.
     pub memory: Option<PathBuf>,
@@ -69,7 +69,7 @@ pub(super) struct Learned {
 #[derive(Clone)]
 pub(super) enum Login {
     Postgres(Box<PgConnectOptions>),
-    /// Through a pooler that may give every transaction another session.
+    /// Options for a connection through a pooler, which may run each transaction in a different session.
     Pooled(Box<PgConnectOptions>),
     Mysql(Box<MySqlConnectOptions>),
 }
@@ -148,7 +148,7 @@ impl Address {
         self.0.learned.lock().expect("no holder of the results panics")
     }
 
-    /// Name of a server in messages.
+    /// The name by which messages refer to a server.
     pub(super) fn name_of(&self, (host, found): Target) -> String {
         found.map_or_else(|| self.settings().hosts[host].to_string(), |found| found.to_string())
     }
@@ -159,12 +159,13 @@ impl Address {
         self.name_of((learned.last_host, learned.last_address))
     }
 
-    /// Makes the next connection prefer another host or IP address: a former primary may be back, and take writes.
+    /// Makes the next connection prefer another host or IP address. The current server may be a former primary that has come back
+    /// and still accepts writes.
     pub(super) fn doubt_server(&self) {
         self.learned().is_last_doubted = true;
     }
 
-    /// True if every transaction may get another session of PostgreSQL.
+    /// True if a connection pooler may run each transaction in a different PostgreSQL session.
     pub(super) fn is_pooled(&self) -> bool {
         match &self.settings().protocol {
             Protocol::Postgres(postgres) => postgres.is_pooled.unwrap_or_else(|| self.learned().has_pooler),

@@ -1,8 +1,8 @@
-//! Appending a batch: one round trip that stores all of it, or nothing when another process has appended since.
+//! Appending a batch: one round trip stores the whole batch, or stores nothing if another process has appended first.
 //!
-//! The new row of `kine_batches` is derived from the newest row, and only if that row is the last batch that the writer knows.
-//! So an appended batch always follows the batch on whose state it was evaluated, even if an old connection delivers it late. A
-//! batch whose outcome is unknown can be sent again, and is stored only once.
+//! The new row of `kine_batches` is derived from the table's newest row, and only if that row is the last batch that the writer
+//! knows. A batch is evaluated on the state that the previous batch left. So a batch is always stored directly after that previous
+//! batch, even if an old connection delivers it late. A batch whose outcome is unknown can be sent again, and is stored only once.
 
 use super::Place;
 use super::connection::{Connection, LOCK, is_read_only, now, push_bytes};
@@ -16,18 +16,18 @@ use sqlx::postgres::PgDatabaseError;
 use std::collections::HashMap;
 
 /// MySQL limits the length of a statement (`max_allowed_packet`, at least 16 MiB by default in the releases we support). So
-/// text is sent in pieces, and a piece ends with the row that makes it exceed this size.
+/// the SQL text is sent in pieces. A piece ends after the first row that takes it beyond this size.
 const TEXT_BYTES_MAX: Threshold = Threshold::new(4 << 20, 8 << 10);
 /// Error codes for NULL in a NOT NULL column and for a duplicate key. Both mean that another process has appended first.
 const OUTRUN_IN_MYSQL: [u16; 2] = [1048, 1062];
 const OUTRUN_IN_POSTGRES: [&str; 2] = ["23502", "23505"];
 
-/// A batch, and where it goes.
+/// A batch, and the position in `kine_batches` at which it is appended.
 pub struct Appending<'a> {
     pub batch: &'a Batch,
-    /// The rows that are stored together with the batch. Deferred tombstones are left out.
+    /// The rows that are stored together with the batch. Tombstones that are stored later (see `tombstones`) are left out.
     pub rows: &'a [&'a Row],
-    /// SQL expressions that read the values which were sent ahead (see `link`).
+    /// For each value that was sent before the batch (see `link`), the SQL expression that reads the value.
     pub ahead: &'a HashMap<Bytes, String>,
     /// An internal record of this backend to store with the batch.
     pub record: Option<StoredRecord>,
@@ -44,7 +44,7 @@ pub struct Appending<'a> {
 pub enum Lock {
     /// The append's own statement waits for the lock.
     Awaited,
-    /// This process holds the lock on another connection, during its turn.
+    /// This process holds the lock on another connection, while the other processes wait for it (see `turn`).
     OfTurn,
     /// The connection is in a transaction that the caller ends.
     OfCaller,
@@ -94,8 +94,8 @@ impl Changes {
     }
 }
 
-/// Appends a batch. Returns false, and stores nothing, if another process has appended since the batch `after`, or if a
-/// MySQL server is read-only but would let this login write.
+/// Appends a batch. Returns false, and stores nothing, if another process has appended since the batch `after`. The same
+/// happens if a MySQL server is read-only, even though this database user has the right to write there.
 pub async fn append(connection: &mut Connection, appending: &Appending<'_>) -> Result<bool, Error> {
     match connection {
         Connection::Postgres(connection) if appending.ahead.is_empty() && appending.record.is_none() => {
@@ -108,8 +108,8 @@ pub async fn append(connection: &mut Connection, appending: &Appending<'_>) -> R
     }
 }
 
-/// Inserts those of `rows` that are missing, as long as `source` (a `FROM … WHERE …` clause) selects a row. Returns false
-/// if it selects none.
+/// Inserts the `rows` that the table does not have yet, as long as `source` (a `FROM … WHERE …` clause) selects a row.
+/// Returns false if `source` selects no row.
 pub async fn insert_while(connection: &mut Connection, rows: &[Row], source: &str) -> Result<bool, Error> {
     let is_postgres = connection.is_postgres();
     let mut text = Text { pieces: vec![String::new()], is_postgres };
@@ -211,8 +211,8 @@ async fn to_postgres(connection: &mut sqlx::PgConnection, appending: &Appending<
     Ok(sqlx::Row::try_get_unchecked::<i64, _>(&row, 0)? == 1)
 }
 
-/// Sends the statements as text, because MySQL can prepare only single statements, and a pooler cannot prepare any. Values
-/// from clients are in hexadecimal.
+/// Sends the statements as text, because MySQL can prepare only single statements, and no statement can be prepared through a
+/// pooler. Values from clients are written in hexadecimal.
 async fn as_text(connection: &mut Connection, texts: Vec<String>) -> Result<bool, Error> {
     for text in texts.into_iter().filter(|text| !text.is_empty()) {
         match connection.run(text).await {
@@ -245,7 +245,7 @@ fn texts(connection: &Connection, appending: &Appending<'_>) -> Vec<String> {
     if *lock == Lock::Awaited {
         text.push(LOCK);
     }
-    // If the newest batch is not `after`, `seq` is NULL. The statement then fails, and so do all that follow.
+    // If the newest batch is not `after`, `seq` is NULL. This statement then fails, and so do all statements after it.
     text.push("INSERT INTO kine_batches (seq,id,next_location,effects) SELECT CASE WHEN id=");
     text.number(*after);
     if !is_postgres {
@@ -311,7 +311,7 @@ fn texts(connection: &Connection, appending: &Appending<'_>) -> Vec<String> {
     text.pieces
 }
 
-/// Statements in pieces that are sent one after the other.
+/// SQL text, divided into pieces that are sent one after the other.
 struct Text {
     pieces: Vec<String>,
     is_postgres: bool,

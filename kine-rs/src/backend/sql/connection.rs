@@ -1,4 +1,4 @@
-//! A connection to either database, and the few ways in which this backend uses it.
+//! A connection to PostgreSQL or MySQL, and the few ways in which this backend uses it.
 //!
 //! Statements are written once, with `?` for every value. Differences between the databases are here and in `append`.
 
@@ -21,7 +21,7 @@ pub enum Connection {
     /// PostgreSQL behind a pooler that may give every transaction another session. Sessions can't be set up, and statements
     /// can't be prepared, so they are sent as text.
     Pooled(Box<PgConnection>),
-    /// Statements are sent as text: a server can limit the number of prepared ones, and a proxy may have none.
+    /// Statements are sent as text, because a server can limit the number of prepared statements, and a proxy may not support them.
     Mysql(Box<MySqlConnection>),
 }
 
@@ -86,7 +86,8 @@ macro_rules! now {
 }
 pub(super) use now;
 
-/// Condition that holds on a standby, and on a primary that was demoted. MySQL lets administrators write there nevertheless.
+/// SQL condition that is true on a standby, and on a primary that was demoted. MySQL lets administrators write to such a
+/// server nevertheless.
 macro_rules! is_read_only {
     (postgres) => {
         "(pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on')"
@@ -107,10 +108,11 @@ SET LOCAL idle_in_transaction_session_timeout = '2s';
 SET LOCAL row_security = off;
 SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) <> '0';
 SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';";
-/// The settings of a session that a single statement needs. `hex` is the only form in which we read bytes from text.
+/// The session settings that a single statement needs behind a pooler. We can decode bytes from a text result only in the
+/// format `hex`.
 const POOLED_OUTPUT: &str =
     "SET LOCAL statement_timeout = 0; SET LOCAL row_security = off; SET LOCAL bytea_output = 'hex';";
-/// Makes MySQL end the connection of a process that is paused in the transaction.
+/// Begins a transaction. The timeout makes MySQL close the connection if this process is paused during the transaction.
 const MYSQL_BEGIN: &str = "SET SESSION wait_timeout = 2; START TRANSACTION;";
 pub const LOCK: &str = "SELECT id FROM kine_head WHERE id = 1 FOR UPDATE;";
 
@@ -118,8 +120,8 @@ pub const LOCK: &str = "SELECT id FROM kine_head WHERE id = 1 FOR UPDATE;";
 pub const STATEMENT_MAX: Duration = Duration::from_secs(10);
 /// Extra time that a statement gets for each row. Deleting a million keys writes a million rows.
 const ROW_MAX: Duration = Duration::from_micros(100);
-/// The smallest `max_allowed_packet` that fits the longest text of `append`. The advised size also leaves room for large
-/// requests.
+/// The smallest `max_allowed_packet` that fits the longest SQL text that `append` sends. The size that we recommend to the
+/// user also leaves room for large requests.
 const PACKET_BYTES_MIN: i64 = 8 << 20;
 const PACKET_BYTES_ADVISED: i64 = 16 << 20;
 /// Time after which an idle connection is not used again. Firewalls and load balancers silently drop idle connections after
@@ -149,7 +151,7 @@ pub async fn quick_for<T>(
 }
 
 /// Like `quick`, for a statement that returns a lot of data. The time limit restarts as long as rows keep arriving. The
-/// caller must count them in `rows`.
+/// caller must count the arriving rows in `rows`.
 pub async fn steadily<T>(
     rows: &Cell<usize>,
     address: &Address,
@@ -166,7 +168,7 @@ pub async fn steadily<T>(
     }
 }
 
-/// A connection between two uses.
+/// A connection that is kept open while it is not in use.
 pub struct Idle {
     connection: Connection,
     since: Instant,
@@ -199,13 +201,14 @@ impl Connection {
         Connection::open_within(dial::usual_max(address), address, address.database()).await
     }
 
-    /// Opens a connection with the longest time limit, for work that no request waits for. If this login is slow, `open` allows
-    /// more time from then on.
+    /// Opens a connection with the longest time limit. This is for work that no request waits for. If this login is slow, later
+    /// calls of `open` allow more time.
     pub async fn open_patiently(address: &Address) -> Result<Connection, Failure> {
         Connection::open_within(dial::CONNECT_MAX, address, address.database()).await
     }
 
-    /// Creates the address's database. For that it connects to `postgres` on PostgreSQL, and to no database on MySQL.
+    /// Creates the database that the address names. To do so, it connects to the database `postgres` on PostgreSQL, and without
+    /// selecting a database on MySQL.
     pub async fn create_database(address: &Address) -> Result<(), Failure> {
         let name = address.database();
         let (other, create) = match address.settings().protocol {
@@ -224,7 +227,7 @@ impl Connection {
         let (login, mut failed) = relay::start(address, database, max)?;
         let connected = match login {
             Login::Postgres(options) | Login::Pooled(options) => options.connect().await.map(|connection| {
-                // This login may be the first to find the pooler.
+                // Call `is_pooled` after the login, because this login may be the first to detect a pooler.
                 let kind = if address.is_pooled() { Connection::Pooled } else { Connection::Postgres };
                 kind(Box::new(connection))
             }),
@@ -381,7 +384,7 @@ impl Connection {
         self.run(end).await
     }
 
-    /// Statements that begin a transaction, which the server ends after two idle seconds.
+    /// Statements that begin a transaction. The server ends that transaction after two idle seconds.
     pub fn begin(&self) -> &'static str {
         match self {
             Connection::Postgres(_) => BEGIN,
@@ -407,7 +410,7 @@ impl Connection {
              WHERE table_schema = DATABASE() AND table_name IN ('kine_rows', 'kine_batches', 'kine_records')"
         };
         let [mut bytes, is_current] = self.numbers(sql, &[]).await?.ok_or(Error::RowNotFound)?;
-        // MySQL takes the size from InnoDB's statistics, and this server does not update them by itself.
+        // MySQL takes the size from InnoDB's statistics. Update the statistics if the server does not do so by itself.
         if is_current == 0 {
             self.run("ANALYZE NO_WRITE_TO_BINLOG TABLE kine_rows, kine_batches, kine_records".to_owned())
                 .await?;

@@ -1,6 +1,6 @@
 //! Makes a connection: finds the writable server among the hosts of an address and their IP addresses, negotiates TLS, logs in
-//! and sets up the session. It never returns a connection to a server that would give wrong answers, and returns one to a
-//! standby only if the address's `Route` allows that.
+//! and sets up the session. It never returns a connection to a server that would give wrong answers. It returns a connection to
+//! a standby only if the address's `Route` allows standbys.
 //!
 //! Passwords and certificates are read from their files each time, so they can be renewed while the process runs.
 
@@ -30,13 +30,15 @@ use wire::Stream;
 /// Time limit for a new connection, including its login. A MySQL server can spend ten seconds on looking up the client's
 /// host name.
 pub const CONNECT_MAX: Duration = Duration::from_secs(15);
-/// Time limit for a new connection where logins are known to be fast. Shorter, because requests wait meanwhile.
+/// Time limit for a new connection to a server whose logins are known to be fast. It is shorter than `CONNECT_MAX`, because
+/// requests wait for the connection.
 const FAST_CONNECT_MAX: Duration = Duration::from_secs(3);
-/// Time without a result after which the next host is tried as well. Long enough that the order of the hosts usually decides.
+/// If a host has not answered after this time, the next host is tried in parallel. The time is long enough that the order of
+/// the hosts usually decides which host is used.
 const NEXT_HOST_AFTER: Duration = Duration::from_secs(1);
 /// Like `NEXT_HOST_AFTER`, for the IP addresses of one host.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
-/// Interval of TCP keepalive probes. If the server is gone, they end the wait for a statement that has no time limit.
+/// Interval of TCP keepalive probes. If the server is gone, the probes end the wait for a statement that has no time limit.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Time limit for a new connection that a request waits for.
@@ -68,8 +70,10 @@ pub async fn dial(address: &Address, database: &str, max: Duration) -> Result<St
     first_success(attempts, NEXT_HOST_AFTER).await.map_err(|mut cause| {
         for word in &settings.hidden {
             for shown in [format!("\"{word}\""), format!("parameter: {word}")] {
-                cause.reason =
-                    cause.reason.replace(&shown, "(name hidden, because it follows the password: write an & in the password as %26)");
+                cause.reason = cause.reason.replace(
+                    &shown,
+                    "(name hidden, because it follows the password: write an & in the password as %26)",
+                );
             }
         }
         cause
@@ -144,8 +148,8 @@ impl Dialer<'_> {
         })
     }
 
-    /// Logs in. If that fails in a way that may depend on TLS, and the mode allows both, tries again with TLS switched on or
-    /// off.
+    /// Logs in. If the login fails in a way that may depend on TLS, and the mode allows connections with and without TLS, tries
+    /// again the other way.
     async fn log_in(
         &self,
         host: &Host,
@@ -248,7 +252,10 @@ fn password(settings: &Settings, host: &Host) -> Result<(Vec<u8>, Option<String>
         Password::Listed { file, is_named } => Ok(match std::fs::read_to_string(file) {
             Ok(text) => match listed_password(&text, settings, host) {
                 Some(password) => (password.into_bytes(), None),
-                None => (Vec::new(), Some(format!("no line of the password file {} matches this connection", file.display()))),
+                None => (
+                    Vec::new(),
+                    Some(format!("no line of the password file {} matches this connection", file.display())),
+                ),
             },
             Err(error) => (Vec::new(), is_named.then(|| unreadable(file, error))),
         }),
@@ -256,7 +263,7 @@ fn password(settings: &Settings, host: &Host) -> Result<(Vec<u8>, Option<String>
 }
 
 /// Runs attempts concurrently and returns the first success. Each attempt begins when the previous one has failed, or after
-/// `delay`. If all fail, the error lists their labels and reasons, and has the kind of the attempt that got furthest.
+/// `delay`. If all attempts fail, the error lists their labels and reasons. Its `Kind` is that of the attempt that got furthest.
 async fn first_success<T>(
     attempts: Vec<(String, impl Future<Output = Result<T, Cause>>)>,
     delay: Duration,
@@ -272,7 +279,7 @@ async fn first_success<T>(
             Ok(Some((_, Ok(result)))) => return Ok(result),
             Ok(Some((label, Err(cause)))) => failed.push((label, cause)),
             Ok(None) => break,
-            // A first start continues by creating the database, without waiting for a silent server.
+            // A server lacks the database, as at a first start. Stop waiting for silent servers, so that the caller can create it.
             Err(_) if have_all_begun && has(&failed, Kind::NoDatabase) => break,
             Err(_) => {}
         }

@@ -5,11 +5,11 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Delayed answers and clock steps up to this long are not disturbances. Even the shortest lease is renewed with more time
-/// to spare.
+/// Delayed answers and clock steps up to this long are not disturbances. Even the shortest lease has more than this time
+/// left when it is renewed.
 const TOLERATED: Duration = Duration::from_secs(1);
-/// Limit on the grace period that a lease gets after a disturbance. If leases of an hour got their whole TTL each time,
-/// they might never expire.
+/// Limit on the grace period that a lease gets after a disturbance. If a lease with a TTL of an hour got its whole TTL after
+/// each disturbance, it might never expire.
 const GRACE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

@@ -15,11 +15,11 @@ pub struct Failure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The database can't be reached, is starting or stopping, or gave up to resolve a conflict: try again.
+    /// The database is unreachable, is starting or stopping, or has aborted the statement because of a conflict. Try again.
     Outage,
     /// The disk is full. Nothing was stored.
     Full,
-    /// The statement or a value is larger than the database takes. Nothing was stored.
+    /// The statement or a value is larger than the database accepts. Nothing was stored.
     TooLarge,
     NoTable,
     NoDatabase,
@@ -52,7 +52,7 @@ impl Failure {
 pub(super) struct Cause {
     pub kind: Kind,
     pub reason: String,
-    /// The login may succeed with TLS if it was tried without, or the other way round.
+    /// The login may succeed with TLS if it was tried without TLS, or without TLS if it was tried with TLS.
     pub depends_on_tls: bool,
 }
 
@@ -163,7 +163,7 @@ fn of_postgres(code: &str, message: &str) -> Class {
         "55P02" => PARAMETERS,
         // Another process has just created the same object.
         "42P04" | "42P07" | "42710" => OUTAGE,
-        // A changed table needs the statement to be prepared again, which a new connection does.
+        // After a table has changed, the statement must be prepared again. A new connection does that.
         "0A000" if message.contains("cached plan") => OUTAGE,
         // SQLSTATE classes for unsupported features, invalid values and invalid statements.
         _ if ["0A", "22", "42"].iter().any(|class| code.starts_with(class)) => LASTING,
@@ -203,7 +203,7 @@ fn of_mysql(number: u16, message: &str) -> Class {
         1184 if message.contains("init_connect") => (Kind::Refused, "correct init_connect on the server"),
         // Unknown or wrong variables, character sets and collations.
         1115 | 1193 | 1228 | 1229 | 1231 | 1232 | 1238 | 1253 | 1273 | 1621 => PARAMETERS,
-        // Names, statements and plugins that the server does not take.
+        // Names, statements and plugins that the server does not accept.
         1054 | 1059 | 1064 | 1071 | 1102 | 1235 | 1251 | 1305 | 1524 | 3098 | 3750 => LASTING,
         1049 => NO_DATABASE,
         1146 => (Kind::NoTable, ""),

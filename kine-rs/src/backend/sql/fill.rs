@@ -1,8 +1,8 @@
-//! Fills tables that no process uses yet: first the rows in order, then the records. Restores and the takeover of a Go kine's
-//! table use it.
+//! Fills tables that no process uses yet: first the rows in order, then the records. This module is used by restores, and by
+//! the takeover of a Go kine's table.
 //!
 //! In PostgreSQL everything is part of the caller's transaction. In MySQL the filler commits from time to time, and the caller
-//! commits the rest. At the end the rows are read back, and compared with those that were sent.
+//! commits the rest. At the end the rows are read back, and compared with the rows that were sent.
 
 use super::Place;
 use super::address::Address;
@@ -18,7 +18,8 @@ use std::cell::Cell;
 /// Limit on the rows and records that are sent at a time. `BYTES_MAX` limits the size of those rows.
 const ITEMS_MAX: Threshold = Threshold::new(1000, 32);
 const BYTES_MAX: Threshold = Threshold::new(2 << 20, 8 << 10);
-/// Bytes after which MySQL commits. Group Replication refuses a transaction of more than 150 MB, or less if it is configured so.
+/// In MySQL, the filler commits after this many bytes. Group Replication refuses a transaction of more than 150 MB, and can be
+/// configured with a lower limit.
 const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
 /// Bytes that a row or a record takes in MySQL's binary log, beside a row's key and value.
 const ITEM_BYTES: usize = 100;
@@ -107,8 +108,7 @@ impl<'a> Filler<'a> {
             wakes_as: None,
         };
         if !quick(self.address, append(self.connection, &appending)).await? {
-            let reason =
-                "the database became read-only, or another program changed table kine_batches while the data was being written";
+            let reason = "the database became read-only, or another program changed table kine_batches while the data was being written";
             return Err(Failure::refused(self.address, reason.to_owned()));
         }
         self.uncommitted_bytes += self.unsent_bytes + ITEM_BYTES * (batch.rows.len() + batch.records.len());

@@ -1,9 +1,9 @@
-//! The floor: a batch that a server must have before `fenced_failover` lets the store continue on it.
+//! The *floor* is a batch that a database server must have before `fenced_failover` lets the store continue on that server.
 //!
 //! `fenced_failover` promises that a former primary never comes back. A process raises its floor whenever it has evidence that
-//! some server lacks commits: two servers are writable, it has written to a different server than before, or the store has
-//! continued after a loss. The floor identifies a batch and not a server. So it still applies after the outdated server has
-//! restarted or changed its address, and stops applying once that server has been rebuilt as a replica. `last_batch` keeps the
+//! some server lacks commits: two servers are writable, the process has written to a different server than before, or the store has
+//! continued after a loss of commits. The floor identifies a batch and not a server. So it still applies after the outdated server
+//! has restarted or changed its address, and stops applying once that server has been rebuilt as a replica. `last_batch` keeps the
 //! floor across restarts.
 
 use super::address::Address;
@@ -12,11 +12,11 @@ use super::failure::{Cause, Failure};
 use super::{Place, load};
 use sqlx::Error;
 
-/// Number of revisions and locations that the store skips after a loss of commits. It is more than any other process can
-/// have seen beyond those that this process knows.
+/// Number of revisions and locations that the store skips after a loss of commits. No other process can have been this far
+/// ahead of this process.
 pub const MARGIN: i64 = 1_000_000_000;
 
-/// A number that grows whenever the store continues after a loss.
+/// A number that grows whenever the store continues after a loss of commits.
 pub fn era(place: Place) -> i64 {
     place.next_location / MARGIN
 }
@@ -31,13 +31,13 @@ pub async fn has(connection: &mut Connection, place: Place) -> Result<bool, Erro
     })
 }
 
-/// Fails if the server lacks the floor, unless an operator has accepted that loss.
+/// Fails if the server lacks the floor batch, unless an operator has accepted the loss of that batch.
 ///
-/// The failure is an outage, so the process continues by itself when the real primary is back.
+/// The failure counts as an outage, so the process continues by itself when the real primary is back.
 pub async fn check(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     let floor = address.learned().floor;
     let Some(floor) = floor.filter(|_| address.settings().has_fenced_failover) else { return Ok(()) };
-    // The name includes the era, so that accepting one loss does not also accept a later one.
+    // The record's name includes the `era`, so that accepting one loss does not also accept a later loss.
     let acceptance = format!("accept-loss/{}", era(floor));
     if quick(address, has(connection, floor)).await?
         || quick(address, connection.record(0, acceptance.as_bytes())).await?.is_some()

@@ -1,5 +1,5 @@
 //! Polls `kine_batches` for batches of other processes, and for the newest batch that a linearizable read must see. The driver
-//! absorbs the batches that are found.
+//! applies the batches that are found to its state.
 //!
 //! PostgreSQL sends notifications of new batches. A notification can be lost, so the table is also polled from time to time.
 
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Longest polling interval when no other process is known, or notifications work.
+/// Longest polling interval when no other process is known, or when notifications work.
 const LOOK_RARELY: Duration = Duration::from_secs(2);
 /// Longest polling interval when other processes use the database and there are no notifications.
 const LOOK_OFTEN: Duration = Duration::from_millis(50);
@@ -38,7 +38,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
             // Poll after a notification, or else after the pause.
             tokio::time::timeout(pause, shared.look.notified()).await.ok();
         }
-        // Read these before the query, because this process may append while the query runs.
+        // Read both numbers before the query, because this process may append while the query runs.
         let published = shared.published();
         let asked = shared.asked.load(Ordering::Acquire);
         shared.health.asked();
@@ -90,7 +90,7 @@ async fn listen(address: Arc<Address>, shared: Arc<Shared>, has_notifications: A
             () = shared.listen_anew.notified() => {}
         }
         has_notifications.store(false, Ordering::Relaxed);
-        // Poll now, because notifications that were sent meanwhile are lost.
+        // Poll now, because notifications that were sent while nobody was listening are lost.
         shared.look.notify_one();
         tokio::time::sleep(LOOK_RARELY).await;
     }

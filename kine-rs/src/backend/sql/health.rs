@@ -7,9 +7,9 @@ use super::failure::Failure;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// A write that has waited this long counts as an outage. Waiting for another process's turn takes less time.
+/// A write that has waited this long counts as an outage. A normal wait for another process's lock (see `turn`) is shorter.
 const STALLED_AFTER: Duration = Duration::from_secs(4);
-/// Time for which a commit shows that writes work.
+/// Time for which a successful commit counts as evidence that writes work.
 const PROVEN_FOR: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
@@ -30,7 +30,7 @@ struct Observed {
     write_outage: Option<Outage>,
     /// The database's own description of what it is waiting for.
     wait: Option<String>,
-    /// The time at which this process first saw a batch of another process that it has not published yet.
+    /// The time at which this process first saw another process's batch, if it has not published that batch yet.
     behind_since: Option<Instant>,
 }
 
@@ -42,10 +42,10 @@ struct Outage {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthReport {
-    /// Duration of the last round trip, or of the pending one if that has already taken longer. `None` if the database was
+    /// Duration of the last round trip, or of the pending round trip if that has already taken longer. `None` if the database was
     /// never reached.
     pub latency: Option<Duration>,
-    /// Time for which a change of another process has been missing here.
+    /// Time for which this process has known of another process's change without having published it.
     pub lag: Duration,
     /// `None`: the database answers and commits.
     pub outage: Option<OutageReport>,
@@ -58,7 +58,7 @@ pub struct OutageReport {
     pub reason: String,
 }
 
-/// Two values are equal if they belong to the same store.
+/// Two `Health` values are equal if they belong to the same store.
 impl PartialEq for Health {
     fn eq(&self, other: &Health) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -70,7 +70,8 @@ impl Health {
         let observed = self.observed();
         let waiting = observed.asked.map(|asked| asked.elapsed()).unwrap_or_default();
         let stalled = observed.writing.filter(|since| since.elapsed() >= STALLED_AFTER);
-        let stalled = stalled.map(|since| Outage { since, reason: "a write is taking too long to commit".to_owned() });
+        let stalled =
+            stalled.map(|since| Outage { since, reason: "a write is taking too long to commit".to_owned() });
         let wait = observed.wait.as_ref().map(|wait| format!("; {wait}")).unwrap_or_default();
         HealthReport {
             latency: observed.latency.map(|last| last.max(waiting)),
@@ -126,7 +127,7 @@ impl Health {
         self.observed().wait.replace(wait.to_owned()).as_deref() != Some(wait)
     }
 
-    /// Waits until there is a recent commit or an outage. If there is neither, calls `probe` once to request a test write.
+    /// Waits until there is a recent commit or an outage. If there is neither at first, calls `probe` once to request a test write.
     pub(super) async fn confirm_writes(&self, probe: impl FnOnce()) -> Result<(), String> {
         let mut probe = Some(probe);
         loop {

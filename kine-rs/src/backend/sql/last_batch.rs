@@ -1,6 +1,6 @@
 //! A file on this process's own disk that records the last batch, so that a start can detect lost commits. The first line has
-//! the store's id, the place of the last batch and the revision. A second line has the store's id and the place of the `floor`,
-//! once there is a floor. Earlier releases ignore the second line.
+//! the store's id, the `Place` of the last batch and the revision. If there is a floor (see `floor`), a second line has the store's
+//! id and the floor's `Place`. Earlier releases ignore the second line.
 //!
 //! The first line is written after each batch and before the batch's replies, but is not synced. So it is never ahead of the
 //! database, and is behind only after a power cut. The second line changes rarely, and is synced.
@@ -22,8 +22,8 @@ pub struct LastBatch {
 }
 
 impl LastBatch {
-    /// Opens the file, and returns the last batch that an earlier run recorded for this store. Also restores that run's floor
-    /// in `address`.
+    /// Opens the file, and returns the last batch that an earlier run recorded for this store. Also copies that run's floor (see
+    /// `floor`) into `address`.
     pub fn open(address: &Address, cluster_id: u64) -> (LastBatch, Option<Known>) {
         let file = open_file(address);
         let text = file.as_ref().and_then(|file| io::read_to_string(file).ok()).unwrap_or_default();

@@ -1,12 +1,12 @@
 //! Deadlines of leases, by the database's clock, so that a lease can be renewed through any process.
 //!
 //! Every process knows when a lease was granted, and checks `kine_leases` before it revokes the lease: the lease's row says
-//! whether it was renewed or granted anew meanwhile. A row that is marked as over cannot be renewed any more, so an
-//! acknowledged renewal always takes effect. A row is valid only while its lease has a record, because a process that is behind
-//! can recreate the row of a revoked lease.
+//! whether the lease was renewed or granted again meanwhile. A lease whose row is marked as over cannot be renewed any more, so an
+//! acknowledged renewal always takes effect. A row is valid only while its lease has a record in `kine_records`, because a process
+//! that is behind can recreate the row of a revoked lease.
 //!
-//! A lease gets at most one grace period (see `disturbances`) between two renewals, whichever process gives it. To tell them
-//! apart, deadlines from a grace period are whole seconds, and all other deadlines are odd numbers of milliseconds.
+//! A lease gets at most one grace period (see `disturbances`) between two renewals, whichever process gives it. So that a grace
+//! period can be recognised, its deadline is a whole second, and all other deadlines are odd numbers of milliseconds.
 
 use super::address::Address;
 use super::connection::{Columns, Connection, Idle, quick};
@@ -25,8 +25,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Capacity of the request queue. When it is full, senders wait.
 const REQUESTS_MAX: usize = 4096;
 
-/// SQL rules for updating an existing deadline, in which `GIVEN` stands for the new one. A renewal never shortens the
-/// deadline, because it can carry the time to live of an earlier lease with the same id.
+/// SQL rules for updating an existing deadline, in which `GIVEN` stands for the new deadline. A renewal never shortens the
+/// deadline, because the renewal may carry the time to live of an earlier lease with the same id.
 const RENEWAL: &str = "GREATEST(kine_leases.deadline, GIVEN) | 1";
 const RESET: &str = "GIVEN";
 const GRACE: &str =
@@ -135,7 +135,7 @@ async fn run(address: Arc<Address>, shared: Arc<Shared>, mut requests: mpsc::Rec
     }
 }
 
-/// Carries out the requests, and returns the remaining time of each of their leases that is not over.
+/// Carries out the requests. Returns the remaining time of each requested lease, except for leases that are over.
 async fn ask(
     address: &Address,
     shared: &Shared,
@@ -154,7 +154,7 @@ async fn ask(
         }
     }
     let graces = graces(shared, questions, now);
-    // After a disturbance the clock may have jumped, so a later stored deadline cannot be trusted.
+    // After a disturbance the clock may have jumped, so the stored deadline is replaced even if it is later than the new one.
     let renewal = if shared.disturbances.grace(Duration::MAX).is_zero() { RENEWAL } else { RESET };
     // Grace periods are stored, so that no other process expires a lease earlier than this process reports.
     for (deadlines, rule) in [(renewed, renewal), (graces, GRACE)] {
@@ -191,8 +191,8 @@ async fn ask(
     Ok(left)
 }
 
-/// Returns the leases that are in a grace period after a disturbance, with their earliest deadlines. Renewals are left out,
-/// because they give more time anyway.
+/// Returns the leases that are in a grace period after a disturbance, with their earliest deadlines. Leases that are being
+/// renewed are left out, because a renewal gives more time anyway.
 fn graces(shared: &Shared, questions: &[Question], now: i64) -> HashMap<i64, i64> {
     let Some(listener) = shared.listener.get() else { return HashMap::new() };
     if shared.disturbances.grace(Duration::MAX).is_zero() {

@@ -1,6 +1,6 @@
-//! Estimates how many bytes this process can send to the database within its turn. Batches are kept below that size. The values
-//! of a larger command are sent ahead in *parcels*, which are temporary rows of `kine_records`, and the batch copies them from
-//! there.
+//! Estimates how many bytes this process can send to the database within its turn, the time for which the other processes wait
+//! for it. Batches are kept below that size. The values of a larger command are sent before the batch in *parcels*, which are
+//! temporary rows of `kine_records`. The batch then copies the values from the parcels.
 
 use super::address::Address;
 use super::connection::{Connection, Value, quick, quick_for, with_values};
@@ -11,11 +11,11 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-/// The part of a turn that is for sending.
+/// The part of a turn that may be spent on sending.
 const SENDING: Duration = Duration::from_millis(500);
 /// Bounds of the estimated capacity. The upper bound still fits into one statement as text.
 const CAPACITY: RangeInclusive<usize> = 16 << 10..=1536 << 10;
-/// Shorter values are not sent ahead, because a reference to them would be no shorter.
+/// Shorter values are not sent ahead, because an SQL expression that refers to such a value would be as long as the value.
 const VALUE_BYTES_MIN: usize = 128;
 /// Values are sent ahead in parcels of about this size.
 const PARCEL_BYTES: usize = 256 << 10;
@@ -44,7 +44,8 @@ impl Link {
 
     pub fn measured(&mut self, bytes: usize, since: Instant) {
         let capacity = (bytes as f64 * SENDING.div_duration_f64(since.elapsed())) as usize;
-        // A small statement's time is mostly network and disk latency, so it may only raise the estimate.
+        // The time of a small statement is mostly network and disk latency, so such a statement may raise the estimate but not
+        // lower it.
         if capacity > self.capacity || bytes >= self.round_bytes() {
             self.capacity = capacity.clamp(*CAPACITY.start(), *CAPACITY.end());
         }

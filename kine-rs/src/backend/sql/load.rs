@@ -14,8 +14,8 @@ pub struct Loaded {
     pub place: Place,
 }
 
-/// Reads the whole store, after storing any deferred tombstones that are missing. The connection must not be in a
-/// transaction.
+/// Reads the whole store. Before that, stores any deferred tombstones (see `tombstones`) that are missing. The connection must
+/// not be in a transaction.
 pub async fn load(connection: &mut Connection, term: u64) -> Result<Loaded, Error> {
     let mut completed = None;
     loop {
@@ -34,8 +34,8 @@ pub async fn load(connection: &mut Connection, term: u64) -> Result<Loaded, Erro
     }
 }
 
-/// Reads the state as of the last batch. If a batch's deferred tombstones are missing, reads the state before the first
-/// such batch instead.
+/// Reads the state as of the last batch. If the deferred tombstones of some batches are missing, reads the state before the
+/// first of those batches instead.
 async fn read(connection: &mut Connection) -> Result<(State, Place, Option<Deferred>), Error> {
     let begin = if connection.is_postgres() {
         "START TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"

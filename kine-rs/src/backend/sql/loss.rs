@@ -2,7 +2,7 @@
 //!
 //! The store continues only at a revision that no client has seen, with everything before it compacted, so that all watches
 //! start again. An operator must decide to continue. The store continues by itself only if `fenced_failover` promises that the
-//! server with the missing commits never comes back, and this process has no evidence to the contrary (`floor`).
+//! server that has the lost commits never comes back, and this process has no evidence to the contrary (see `floor`).
 
 use super::address::Address;
 use super::address::settings::Protocol;
@@ -18,12 +18,13 @@ use sqlx::Error;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Time for which a database may lack the last known batch. A replica that took over can still be applying what it has received.
+/// Time for which this process waits for a database that lacks the last known batch. A replica that has become the primary can
+/// still be applying changes that it has received.
 const LACKS_MAX: Duration = Duration::from_secs(30);
-/// Replaces `LACKS_MAX` for PostgreSQL with `fenced_failover`. A PostgreSQL server that accepts writes has applied all it
-/// received.
+/// Replaces `LACKS_MAX` for PostgreSQL with `fenced_failover`. A PostgreSQL server that accepts writes has already applied all
+/// changes that it received.
 const FENCED_POSTGRES_LACKS_MAX: Duration = Duration::from_secs(5);
-/// Name of the record with the revision at which the store continued after its last loss.
+/// Name of the record that holds the revision at which the store continued after the last loss of commits.
 const RESUMED: &[u8] = b"resumed";
 
 /// The newest batch and revision of a store that a process has seen.
@@ -62,7 +63,7 @@ pub async fn check(
     if quick(address, number(connection, RESUMED)).await? > known.revision {
         return Ok(Found::Resumed);
     }
-    // The batch can still arrive only if the database ends before it, not if another batch has its number.
+    // The batch can still arrive if the database's newest batch is older. It cannot if another batch has its number.
     let may_arrive = quick(address, load::newest(connection)).await?.seq < known.place.seq;
     if may_arrive && lacks_since.get_or_insert_with(Instant::now).elapsed() < lacks_max(address) {
         address.doubt_server();
@@ -75,8 +76,8 @@ pub async fn check(
     Err(Failure::refused(address, schema::LOST.to_owned()))
 }
 
-/// Blocks all processes from using the tables. Also raises the revision, so that if the operator lets them continue, they
-/// do so at a revision that none of them has seen.
+/// Blocks all processes from using the tables. Also raises the revision, so that if the operator lets the processes continue,
+/// they start at a revision that no process has seen.
 pub async fn halt(connection: &mut Connection, known: Known) -> Result<(), Error> {
     connection.lock().await?;
     // Another process may have seen later revisions, and may already have raised the revision further.

@@ -3,7 +3,7 @@
 //!
 //! If a server is writable, has this store, and has the last batch that this process knows, then it has everything up to that
 //! batch. If a proof fails, both the caller and the driver drop their connections. Only the driver decides that commits are
-//! lost (`turns`).
+//! lost (see `turns`).
 
 use super::Place;
 use super::address::{Address, Route};
@@ -38,13 +38,13 @@ pub struct Sight {
     known: Known,
 }
 
-/// The state in the database of the last batch that this process knows.
+/// Says whether the database has the last batch that this process knows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Known {
     Present,
-    /// Only later batches are left: this process was paused for long.
+    /// That batch was deleted and only later batches are left, because this process was paused for a long time.
     Forgotten,
-    /// The database ends before that batch, or has another batch with its number.
+    /// The database's newest batch is older than that batch, or the database has another batch with the same number.
     Lacking,
 }
 
@@ -56,7 +56,10 @@ pub async fn prove(
 ) -> Result<Sight, Failure> {
     let sight = prove_order(connection, address, shared).await?;
     if sight.known == Known::Forgotten {
-        return Err(Cause::outage("this process has fallen too far behind the database, and must read all rows again").at(address));
+        return Err(Cause::outage(
+            "this process has fallen too far behind the database, and must read all rows again",
+        )
+        .at(address));
     }
     Ok(sight)
 }

@@ -1,5 +1,5 @@
-//! Reads rows for threads other than the driver, on a small pool of connections. No result is used without a `proof` of its
-//! connection.
+//! Reads rows for threads other than the driver, on a small pool of connections. A result is used only after a check that its
+//! connection leads to a server with the newest commit (see `proof`).
 
 use super::address::{Address, Route};
 use super::connection::{Columns, Connection, Idle, Value, quick};
@@ -19,12 +19,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Connections for reads. Further threads wait for one.
+/// Most connections for reads. If all are in use, a thread waits for a free connection.
 const CONNECTIONS_MAX: usize = 4;
 /// Limits on the rows, and on the bytes of values, that one statement reads.
 const ROWS_MAX: Threshold = Threshold::new(1000, 32);
 const BYTES_MAX: Threshold = Threshold::new(8 << 20, 8 << 10);
-/// Time that a scan waits for the tombstones of a large deletion.
+/// Time for which a scan waits until the tombstones of a large deletion are stored.
 const TOMBSTONES_WITHIN: Duration = Duration::from_secs(50);
 
 pub struct Reader {
@@ -46,8 +46,8 @@ impl Reader {
         }
     }
 
-    /// Runs `scan` in one transaction that begins with the proof, so that a proxy sends all statements to one server, and
-    /// compaction removes no row between them. A scan needs that, because it can't tell whether a row is missing.
+    /// Runs `scan` in one transaction that begins with the check of `proof`. So a proxy sends all statements to one server, and
+    /// compaction removes no row between the statements. A scan needs this guarantee, because it cannot tell whether a row is missing.
     fn in_one_view<T>(
         &self,
         mut scan: impl AsyncFnMut(&mut Connection, &Sight) -> Result<T, Error>,
@@ -88,7 +88,7 @@ impl Reader {
         let mut attempt = async || {
             let _permit = self.connections.acquire().await.expect("the semaphore is never closed");
             let idle = self.idle().pop();
-            // Rows never change, so any server that has the last known batch has the right ones.
+            // Rows never change, so any server that has the last known batch has the right rows.
             let address = self.address.by(if self.shared.health.report().outage.is_some() {
                 Route::Any
             } else {
@@ -153,7 +153,7 @@ pub async fn values(connection: &mut Connection, versions: &[Version]) -> Result
     locations.dedup();
     let take = |row: &dyn Columns| {
         let (location, value) = (row.number(0)? as Location, Bytes::copy_from_slice(&row.bytes(1)?));
-        // Several requests may name one location.
+        // Several entries of `versions` may have the same location.
         let first = order.partition_point(|&at| versions[at].location < location);
         let same = order[first..].iter().take_while(|&&at| versions[at].location == location);
         found.extend(same.map(|&at| (at, value.clone())));
@@ -191,7 +191,7 @@ impl RowReader for Reader {
             let versions = &versions[piece.clone()];
             let found = self.read(async |connection, address| {
                 let found = quick(address, values(connection, versions)).await?;
-                // A server with another history would have other values at the same locations.
+                // Check the server, because a server with another history would have other values at the same locations.
                 prove(connection, address, &self.shared).await?;
                 Ok(found)
             })?;
@@ -261,8 +261,8 @@ async fn heads(connection: &mut Connection, from: ScanFrom, rows_max: usize) -> 
     Ok(rows)
 }
 
-/// Locations of the first and last row to read. The last is the row with which the values reach `bytes_max`, or the end of
-/// `heads`.
+/// Locations of the first and last row to read. The last row is the one at which the values add up to `bytes_max`, or else the
+/// last of `heads`.
 fn bounds(heads: &[Row], bytes_max: usize) -> Option<[Value<'static>; 2]> {
     let mut bytes = 0;
     let last = heads.iter().find(|row| {

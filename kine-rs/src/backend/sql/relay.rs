@@ -1,4 +1,4 @@
-//! Hands a connection of `dial` to sqlx.
+//! Hands a connection that `dial` has made to sqlx.
 //!
 //! sqlx runs the statements, but it cannot use an existing socket, and its own TLS and logins refuse many servers that kine
 //! accepts. So for each connection a task listens on a Unix socket that only this process may use, and sqlx connects to that
@@ -35,14 +35,14 @@ impl Address {
     }
 }
 
-/// Starts the task for one connection, whose login may take `max`. If dialing fails, the returned channel receives the
-/// failure before sqlx gets its error.
+/// Starts the task for one connection. `max` is the time limit for the login. If dialing fails, the returned channel receives
+/// the failure before sqlx gets its error.
 pub fn start(
     address: &Address,
     database: &str,
     max: Duration,
 ) -> Result<(Login, oneshot::Receiver<Failure>), Failure> {
-    // The zero byte makes the name an abstract one, which needs no directory.
+    // The leading zero byte makes this an abstract socket, which needs no directory.
     let name = format!("\0kine-sql-{:032x}", rand::random::<u128>());
     let (login, path) = match address.settings().protocol {
         Protocol::Postgres(_) => {
@@ -108,8 +108,8 @@ async fn serve(
     }
 }
 
-/// Accepts a connection from this process only. Any process on the machine can connect to an abstract socket, and must not
-/// get a connection that is logged in.
+/// Accepts a connection from this process only. Any process on the machine can connect to an abstract socket, and other
+/// processes must not get our logged-in connection to the database.
 async fn accept(listener: UnixListener) -> io::Result<UnixStream> {
     loop {
         let (client, _) = listener.accept().await?;
@@ -126,10 +126,11 @@ fn answer_postgres(error: Option<&str>) -> Vec<u8> {
     }
 }
 
-/// Offers sqlx the capabilities that `dial` asks of the server.
+/// Builds the server's greeting for sqlx. It offers the same capabilities that `dial` requests from the real server.
 fn mysql_greeting() -> Vec<u8> {
     let capabilities = mysql::REQUIRED.to_le_bytes();
-    // Protocol and version; id and nonce; character set and status; reserved bytes and the rest of the nonce.
+    // The greeting's fields: protocol and server version; connection id and nonce; character set and status; reserved bytes and
+    // the rest of the nonce.
     let greeting =
         [b"\x0a8.0.0\0", &[0; 13][..], &capabilities[..2], &[0, 0, 0], &capabilities[2..], &[0; 24]].concat();
     mysql::packet(0, &greeting)
@@ -152,8 +153,8 @@ async fn copy_both(mut client: UnixStream, server: Stream) -> io::Result<()> {
     let requests = async {
         let copied = copy(&mut from_client, &mut to_server, STALL_MAX).await;
         if copied.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::TimedOut) {
-            // Discard the rest of the request. A server that refuses a request says why and closes, but sqlx reads that reply
-            // only after it has written the whole request.
+            // Discard the rest of the request. A server that refuses a request sends the reason and closes the connection, but sqlx
+            // reads that reply only after it has written the whole request.
             tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await?;
         }
         copied

@@ -1,8 +1,8 @@
-//! Notices that several servers take writes for one store, among all hosts of the endpoint and all their IP addresses.
+//! Detects that several servers accept writes for one store. It checks all hosts of the endpoint and all their IP addresses.
 //!
-//! This module cannot tell which server is the real primary, so writes and linearizable reads are refused until only one is
-//! left. Two writable servers also prove that fencing has failed, so they raise the `floor`. No query is sent if the endpoint
-//! has only one IP address.
+//! This module cannot tell which server is the real primary, so writes and linearizable reads are refused until only one writable
+//! server is left. Two writable servers also prove that fencing has failed, so the floor is raised (see `floor`). No query is sent
+//! if the endpoint has only one IP address.
 
 use super::address::{Address, Route, Target};
 use super::connection::{Connection, is_read_only};

@@ -14,10 +14,11 @@ const FORMAT: i64 = 1;
 
 /// Value of `kine_head.format` after a loss of commits. No process may use the tables.
 pub const HALTED: i64 = -1;
-/// Value of `kine_head.format` when the store is complete, but the table that keeps Go kines out may not exist yet.
+/// Value of `kine_head.format` when the store is complete, but the placeholder table that stops a Go kine from using the
+/// database may not exist yet.
 const UNFINISHED: i64 = 0;
-/// Values of `kine_head.format` while the tables are filled. Only MySQL commits these values, so there they remain after a
-/// failure.
+/// Values of `kine_head.format` while the tables are being filled. They are committed only in MySQL, so only there can they
+/// remain after a failure.
 const TAKING_OVER: i64 = -2;
 const RESTORING: i64 = -3;
 /// Error after commits were lost. The text ends with the statement that lets processes use the database again.
@@ -73,7 +74,7 @@ pub async fn connect(address: &Address) -> Result<Connection, Failure> {
     match Connection::open(address).await {
         Err(failure) if failure.kind == Kind::NoDatabase => {
             let created = Connection::create_database(address).await;
-            // Another process may have been faster.
+            // Connect even if the creation failed, because another process may have created the database first.
             Connection::open(address).await.map_err(|missing| match created {
                 Err(failure) if failure.is_outage() && missing.kind == Kind::NoDatabase => failure,
                 Err(Failure { reason, .. }) if missing.kind == Kind::NoDatabase => Failure::refused(
@@ -123,12 +124,12 @@ pub async fn prepare(connection: &mut Connection, address: &Address) -> Result<I
     }
 }
 
-/// Creates the missing tables, and takes over the data of a Go kine if there is any. It holds a lock that other processes
-/// wait for. An unfinished takeover starts again from the beginning, because a kine may have written since.
+/// Creates the missing tables, and takes over the data of a Go kine if there is any. Other processes wait meanwhile, because
+/// this function holds a lock. An unfinished takeover starts again from the beginning, because a Go kine may have written since.
 async fn create(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     let format = lock_tables(connection, address).await?;
     if !matches!(format, None | Some(UNFINISHED | TAKING_OVER | RESTORING)) {
-        // Another process was faster.
+        // Another process has created the tables first.
         return unlock_tables(connection, address, "").await;
     }
     if format == Some(TAKING_OVER) {
@@ -161,8 +162,8 @@ async fn create(connection: &mut Connection, address: &Address) -> Result<(), Fa
     finish(connection, address).await
 }
 
-/// Creates the table that keeps Go kines out, for a store that an earlier release created without it. If a Go kine's table
-/// exists beside the store, it was never converted, so it is left alone.
+/// Creates the placeholder table that stops a Go kine from using the database, if an earlier release created the store without
+/// that table. If a real table of a Go kine exists beside the store, that table was never converted, so it is left alone.
 async fn reserve_late(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     if takeover::is_due(connection, address).await? {
         if quick(address, load::newest(connection)).await? == Place::FIRST {
@@ -199,7 +200,7 @@ pub async fn begin_new(connection: &mut Connection, address: &Address) -> Result
         return Ok(false);
     }
     if connection.is_postgres() {
-        // The caller may need long to read the next rows.
+        // Allow a long idle time, because the caller may need a long time to read the next rows from its source.
         let patient = "SET LOCAL idle_in_transaction_session_timeout = '10min'";
         quick(address, connection.run(patient.to_owned())).await?;
     }
@@ -207,7 +208,7 @@ pub async fn begin_new(connection: &mut Connection, address: &Address) -> Result
     Ok(true)
 }
 
-/// Takes the lock, and creates the tables that are missing. Returns the format of the store in them, if there is one.
+/// Takes the lock, and creates the tables that are missing. If the tables already contain a store, returns its format.
 async fn lock_tables(connection: &mut Connection, address: &Address) -> Result<Option<i64>, Failure> {
     let is_postgres = connection.is_postgres();
     let words = if is_postgres {
@@ -261,7 +262,7 @@ async fn begin(
         "INSERT INTO kine_batches VALUES ({seq}, {id}, {next_location}, '');
          INSERT INTO kine_head VALUES (1, {format}, {cluster_id}, {member_id}, {term})"
     );
-    // Without a time limit: there can be millions of rows to remove.
+    // This statement has no time limit, because there can be millions of rows to remove.
     connection.run(statements).await.map_err(|error| address.failure(error))
 }
 

@@ -14,10 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::Notify;
 
-/// State that the threads of this backend share.
 pub struct Shared {
     pub listener: OnceLock<Listener>,
-    /// Number by which the other processes know this one.
+    /// Number by which the other processes identify this process.
     pub process: i64,
     /// Number of other processes that use the database.
     pub peers: AtomicUsize,
@@ -25,24 +24,24 @@ pub struct Shared {
     pub allocated: AtomicU64,
     pub cluster_id: u64,
     pub disturbances: Disturbances,
-    /// The last batch that the driver has appended or absorbed. No view has rows from a later batch.
+    /// The last batch that the driver has appended, or has taken in from another process. No view has rows from a later batch.
     known: Mutex<Place>,
     /// The last batch that is published here.
     published: AtomicI64,
     /// The last batch that was seen in the database.
     seen: AtomicI64,
-    /// Set when a proof has failed. The driver then reconnects and investigates.
+    /// Set when a connection has failed the check in `proof`. The driver then reconnects and investigates.
     is_doubtful: AtomicBool,
-    /// Number of the last linearizable read.
+    /// Sequence number of the last linearizable read.
     pub asked: AtomicU64,
     /// Reads that wait for the driver, each with the batch that it needs.
     waiting: Mutex<VecDeque<(u64, i64)>>,
     pub look: Notify,
-    /// Restarts the connection for notifications, which may lead to a server that is no longer the primary.
+    /// Restarts the connection for notifications, because the old connection may lead to a server that is no longer the primary.
     pub listen_anew: Notify,
-    /// Incremented when the state is replaced by a state that has none of the old state's revisions.
+    /// Incremented when the state is replaced by a new state that shares no revisions with the old state.
     pub history: AtomicU64,
-    /// While two servers are writable, the message that names them.
+    /// While two servers are writable, the error message that names both servers.
     rivals: Mutex<Option<String>>,
     /// Asks the driver to test whether a write can commit.
     pub wants_probe: AtomicBool,
@@ -107,8 +106,8 @@ impl Shared {
         }
     }
 
-    /// Forgets that batches after `seq` were seen, because the driver did not find them. If they exist, the next poll sees them
-    /// again.
+    /// Forgets that batches after `seq` were seen, because the driver did not find those batches. If they exist, the next poll sees
+    /// them again.
     pub fn unsee(&self, seq: i64) {
         self.seen.store(seq, Ordering::Release);
         self.look.notify_one();
@@ -156,7 +155,7 @@ impl Shared {
         self.is_doubtful.swap(false, Ordering::AcqRel)
     }
 
-    /// Dequeues the reads that can be answered once batch `seq` is published, and returns the number of the last one.
+    /// Dequeues the reads that can be answered once batch `seq` is published, and returns the number of the last such read.
     pub fn readable(&self, seq: i64) -> Option<u64> {
         let mut waiting = self.waiting.lock().expect("no holder of the reads panics");
         let mut last = None;

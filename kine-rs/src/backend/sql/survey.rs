@@ -1,5 +1,5 @@
-//! Finds out which store a database contains, without creating or changing anything. A caller that expects a certain store
-//! checks this before it opens the database, because opening creates a store if there is none, and takes over a Go kine's data.
+//! Finds out which store a database contains, without creating or changing anything. A caller that expects a certain store uses
+//! this module before it opens the database, because opening creates a missing store, and takes over a Go kine's data.
 
 use super::connection::{Columns, Connection, Value, now, quick};
 use super::failure::{Failure, Kind};
@@ -18,15 +18,15 @@ pub enum Contents {
 }
 
 impl Options {
-    /// True if the database has no store, or a store without rows. Unlike [`Options::survey`], it does not wait for the
-    /// database.
+    /// True if the database has no store, or a store without rows. Unlike [`Options::survey`], it does not wait for an
+    /// unreachable database.
     #[doc(hidden)]
     pub async fn is_empty(&self) -> Result<bool, Failure> {
         match read(&self.address).await {
             Ok(Contents::Nothing) => Ok(true),
             Ok(Contents::GoKine) => Ok(false),
             Ok(Contents::Store { .. }) => {
-                // MySQL keeps the rows of a restore that did not finish.
+                // Ignore the rows of a restore that did not finish (format -3), which MySQL keeps.
                 let used = "SELECT 1 FROM kine_rows, kine_head WHERE format <> -3 LIMIT 1";
                 let (mut connection, mut is_empty) = (Connection::open(&self.address).await?, true);
                 let found = |_: &dyn Columns| {

@@ -1,9 +1,9 @@
 //! Takes over the table of a Go kine, by converting its rows to ours once. `go_kine` interprets the rows. `schema` calls this
-//! module while it holds its lock.
+//! module while `schema` holds its lock.
 //!
 //! The order is: convert, rename, compare. No kine can write to the renamed table, so if that table still has exactly the rows
-//! that were converted, no write is lost. Otherwise the rename is undone. After a successful takeover, an empty table that no
-//! kine can use has kine's name.
+//! that were converted, no write is lost. Otherwise the rename is undone. After a successful takeover, the name of kine's table is
+//! taken by an empty placeholder table that no kine can use.
 //!
 //! PostgreSQL does all of this in one transaction. MySQL cannot, because it commits when it renames a table, and Group
 //! Replication refuses large transactions. So on MySQL the format in `kine_head` marks the tables as unfinished.
@@ -18,7 +18,7 @@ use crate::backend::files::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsou
 use crate::backend::kept::Tally;
 use std::cell::Cell;
 
-/// Rows converted at a time: their values can have a megabyte each.
+/// Number of rows that are converted at a time. It is small because each value can have a megabyte.
 const ROWS_MAX: i64 = 200;
 
 /// The start of a query for rows of kine's table. The function `change` decodes the result.
@@ -35,7 +35,7 @@ pub struct Converted {
     pub revision: i64,
 }
 
-/// True if the current schema has this table with this column, even if the login has no right to read the table.
+/// True if the current schema has this table with this column, even if the database user has no right to read the table.
 pub async fn has(
     connection: &mut Connection,
     address: &Address,
@@ -48,7 +48,7 @@ pub async fn has(
              WHERE nspname = current_schema() AND relname = '{table}' AND attname = '{column}'"
         )
     } else {
-        // MySQL hides the columns from a login without rights, but shows whether the table has an auto-increment column,
+        // MySQL hides the columns from a user without rights, but shows whether the table has an auto-increment column,
         // such as kine's `id`.
         let this = format!("table_schema = DATABASE() AND table_name = '{table}'");
         format!(
@@ -69,7 +69,7 @@ pub async fn is_reserved(connection: &mut Connection, address: &Address) -> Resu
     has(connection, address, TABLE, "reserved").await
 }
 
-/// Keeps Go kines out of a database that is ours.
+/// Creates the placeholder table that stops a Go kine from using our database.
 pub async fn reserve(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     quick(address, connection.run(RESERVE.to_owned())).await?;
     if is_due(connection, address).await? {
@@ -78,7 +78,7 @@ pub async fn reserve(connection: &mut Connection, address: &Address) -> Result<(
     Ok(())
 }
 
-/// Refuses a database in which the table of an earlier takeover may have the only copy of the data.
+/// Refuses a database that still has the table of an earlier takeover, because that table may hold the only copy of the data.
 pub async fn refuse_second(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     if has(connection, address, KEPT, "id").await? {
         let reason = format!(
@@ -90,9 +90,9 @@ pub async fn refuse_second(connection: &mut Connection, address: &Address) -> Re
     Ok(())
 }
 
-/// Refuses to begin an empty store in a PostgreSQL schema that the endpoint does not name, while another schema has a Go
-/// kine's table or a store of this login. The default schema depends on the login and its rights, so the user may have
-/// meant that other data.
+/// Refuses to begin an empty store in PostgreSQL if the endpoint does not name the schema, and another schema has a Go kine's
+/// table or a store of this database user. The default schema depends on the database user and its rights, so the operator may
+/// have meant the data in that other schema.
 pub async fn refuse_other_schema(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     const OTHER: &str = "SELECT nspname::text, relname::text, current_schema()::text
          FROM pg_class t JOIN pg_namespace s ON s.oid = relnamespace JOIN pg_attribute ON attrelid = t.oid
@@ -122,7 +122,7 @@ pub async fn refuse_other_schema(connection: &mut Connection, address: &Address)
 pub async fn claim(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     refuse_second(connection, address).await?;
     if connection.is_postgres() {
-        // A policy that would hide rows causes an error instead.
+        // With this setting, a row security policy causes an error instead of hiding rows.
         quick(address, connection.run("SET LOCAL row_security = off".to_owned())).await?;
     }
     users::wait_until_gone(connection, address).await
@@ -139,7 +139,7 @@ pub async fn take_over(connection: &mut Connection, address: &Address) -> Result
     Ok(converted)
 }
 
-/// Gives kine's table its name back, if a takeover that did not finish has renamed it.
+/// Renames kine's table back to its original name, if an unfinished takeover has renamed it.
 pub async fn undo(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     if has(connection, address, KEPT, "id").await? && !is_due(connection, address).await? {
         let back = format!("DROP TABLE IF EXISTS {TABLE}; ALTER TABLE {KEPT} RENAME TO {TABLE}");

@@ -1,9 +1,9 @@
-//! Periodic work on a shared database: every process reports to the others that it runs, and one of them does the work
+//! Periodic work on a shared database: every process reports to the others that it runs, and one process does the work
 //! that is needed only once.
 //!
 //! The process with the lowest number is the *keeper*. It removes compacted rows soon after a compaction, and deletes old
-//! batches. The other processes remove the same rows later, so nothing is left undone when the keeper dies. Two keepers do no
-//! harm.
+//! batches. The other processes remove the same rows later, so nothing is left undone when the keeper dies. It does no harm if two
+//! processes act as the keeper.
 
 mod defragment;
 
@@ -26,23 +26,25 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const CONNECTION_KEPT: Duration = Duration::from_secs(60);
 /// A process that has not reported for this long is considered gone. In milliseconds, like the database's clock.
 pub(super) const SILENT_MAX: i64 = 30_000;
-/// Time for which batches are kept. A process that was paused for longer reads the whole store anew.
+/// Time for which batches are kept. A process that was paused for longer than this reads the whole store again.
 const KEPT: Duration = Duration::from_secs(600);
-/// Time for which compacted rows are kept, so that the other processes can still absorb the batches before the compaction.
+/// Time for which compacted rows are kept, so that the other processes can still read and apply the batches that precede the
+/// compaction.
 const KEEPER_WAITS: Duration = Duration::from_secs(10);
 const OTHERS_WAIT: Duration = Duration::from_secs(20);
-/// If deferred tombstones are missing for this many rounds, this process stores them instead of waiting for their writer.
+/// If deferred tombstones (see `tombstones`) are missing for this many rounds, this process stores them instead of waiting for
+/// the process that wrote their batch.
 const LACKING_MAX: u32 = 3;
 
 #[derive(Default)]
 struct Tending {
     /// The connection, and the time at which it was opened.
     connection: Option<(Connection, Instant)>,
-    /// Samples of the time and the newest published batch. Old samples say which batches can be deleted.
+    /// Pairs of a time and the newest batch published at that time. Old pairs show which batches can be deleted.
     marks: VecDeque<(Instant, i64)>,
-    /// The value of `Shared::history` when the marks were taken.
+    /// The value of `Shared::history` when `marks` were recorded.
     history: u64,
-    /// Rounds in a row in which tombstones were missing.
+    /// Number of consecutive rounds in which deferred tombstones were missing.
     lacking: u32,
     /// Pins that delay the removal of compacted rows, each with the time at which it was taken.
     pins: VecDeque<(Instant, Pin)>,
@@ -66,7 +68,7 @@ impl Tending {
             Some(kept) => kept,
             None => (Connection::open_patiently(address).await?, Instant::now()),
         };
-        // Without this proof, the newest batches of a restored database could be mistaken for old ones and deleted.
+        // Without this check of the server, the newest batches of a restored database could be mistaken for old ones and deleted.
         let proof::Sight { now, lacks_tombstones, .. } =
             proof::prove(&mut connection, address, shared).await?;
         let history = shared.history.load(Ordering::Acquire);
@@ -89,7 +91,7 @@ impl Tending {
             self.lacking = 0;
             load::load(&mut connection, 0).await.map_err(|error| address.failure(error))?;
         }
-        // The driver may have compacted rows that it could not remove yet.
+        // Wake the driver, because it may have compacted rows that it could not remove earlier.
         shared.wake();
         self.connection = Some((connection, opened));
         Ok(())
@@ -125,7 +127,7 @@ impl Tending {
     }
 }
 
-/// Reports that this process runs, and returns the other processes.
+/// Reports that this process runs, and returns the ids of the other processes.
 async fn greet(connection: &mut Connection, process: i64, now: i64) -> Result<Vec<i64>, sqlx::Error> {
     let mut known = Vec::new();
     let take = |row: &dyn Columns| {

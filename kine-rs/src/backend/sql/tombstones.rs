@@ -1,11 +1,11 @@
-//! The tombstones of a large deletion are stored after their batch, so that nobody waits for them.
+//! The tombstones of a large deletion are *deferred*: they are stored after their batch, so that nobody waits for them.
 //!
-//! In place of the tombstones, the batch commits a short record that identifies the deleted keys among those that were live
-//! before the batch. Every process has those keys, and derives the same rows from the record. The writer then inserts the rows
-//! and removes the record. If the writer dies, another process or the next start does that.
+//! In place of the tombstones, the batch commits a short record that identifies the deleted keys among the keys that were live
+//! before the batch. Every process knows the live keys, and derives the same rows from the record. The writer then inserts the rows
+//! and removes the record. If the writer dies, another process or the next start does these two steps.
 //!
-//! Invariant: while such a record exists, no process scans `kine_rows` or removes rows from it. `+k0s.100` cannot read the
-//! record, so it waits.
+//! Invariant: while such a record exists, no process scans `kine_rows` or removes rows from that table. A process of release
+//! `+k0s.100` cannot read the record, so it waits.
 
 use super::append;
 use super::connection::{Connection, Value, with_values};
@@ -18,9 +18,9 @@ use prost::Message;
 use sqlx::Error;
 use std::ops::Range;
 
-/// The bucket of these records in `kine_records`. The name of a record is the id of its batch.
+/// The bucket in `kine_records` for the records that describe deferred tombstones. A record's name is the id of its batch.
 pub const BUCKET: i64 = -2;
-/// A batch with fewer rows is stored at once.
+/// A batch with fewer rows than this is stored at once, with its tombstones.
 pub const BATCH_ROWS_MIN: Threshold = Threshold::new(4096, 32);
 const RUN_ROWS_MIN: usize = 8;
 /// Rows that are inserted by one transaction.
@@ -48,7 +48,7 @@ struct Run {
     sub: i64,
     #[prost(bytes = "bytes", tag = "4")]
     first_key: Bytes,
-    /// Run-length encoding over the live keys from `first_key` on: the number of deleted keys, then of kept keys, alternately.
+    /// Run-length encoding of the live keys from `first_key` on: the numbers alternately count deleted keys and kept keys.
     #[prost(uint32, repeated, tag = "5")]
     counts: Vec<u32>,
     #[prost(fixed32, tag = "6")]
@@ -130,7 +130,7 @@ impl Deferred {
                 }
             }
         }
-        // Remove the record only if all rows exist, because a proxy may have switched to a server that lacks some.
+        // Remove the record only if all rows exist, because a proxy may have switched to a server that lacks some of the rows.
         let end = self.runs.last().map_or(self.location, |run| run.locations().end);
         let count = format!(
             "SELECT COUNT(*) FROM kine_rows WHERE location >= {} AND location < {end}",

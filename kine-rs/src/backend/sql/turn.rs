@@ -1,8 +1,9 @@
-//! The turn of a process that was outrun by another: the other processes wait while it evaluates its commands again.
+//! A *turn* lets a process append after another process has appended first. The other processes wait while this process
+//! evaluates its commands again.
 //!
 //! A turn is the lock on `kine_head`, held by a connection that does nothing else. So the server ends the turn after two idle
 //! seconds, whatever happens to the process, its network or its statements. Turns matter only for fairness: a batch that
-//! arrives after the turn has ended is stored or outrun like any other.
+//! arrives after the turn has ended is stored or refused like any other batch.
 
 use super::address::Address;
 use super::connection::{Connection, Idle, quick};
@@ -26,7 +27,7 @@ impl Turn {
         self.held.is_some()
     }
 
-    /// Waits until this process may have a turn again, and connects for it.
+    /// Waits until this process may have a turn again, and opens the connection for the turn.
     pub async fn prepare(&mut self, address: &Address) -> Result<(), Failure> {
         if let Some(at) = self.not_before.take() {
             tokio::time::sleep_until(at.into()).await;

@@ -1,5 +1,5 @@
-//! The driver's access to the database. It absorbs the batches of other processes, appends this process's batches, and waits
-//! out short outages.
+//! The driver's access to the database. It applies the batches of other processes to the state, appends this process's batches,
+//! and waits during short outages.
 //!
 //! After any error the connection is dropped, which ends any transaction on it. Only then is the statement tried again, on a
 //! new connection. A batch whose outcome is unknown is appended again with the same id, so it is stored only once.
@@ -34,11 +34,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Handle, Runtime};
 
-/// Pause between attempts to reach a database that has been away for long. Commands are refused in between.
+/// Pause between attempts to reach a database that has been unreachable for a long time. Commands are refused during the pause.
 const RETRY_RARELY: Duration = Duration::from_secs(1);
-/// Commands fail once they have been outrun this many times and have also waited for `REQUEST_TIMEOUT`.
+/// Commands fail once another process has appended before them this many times, and they have waited for `REQUEST_TIMEOUT`.
 const ATTEMPTS_MAX: u32 = 5;
-/// After a batch of another process, more are expected for this long. By then, `tend` has discovered that process.
+/// After a batch of another process, further such batches are expected for this long. After that time, `tend` has discovered
+/// the other process.
 const CONTENDED_FOR: Duration = Duration::from_secs(30);
 /// Compacted rows that are removed by one statement.
 const REMOVED_TOGETHER_MAX: usize = 1024;
@@ -61,13 +62,13 @@ struct Session {
     revision: i64,
     term: u64,
     last_batch: LastBatch,
-    /// The value of `Learned::server_changes` for which the floor was last raised.
+    /// The value that `Learned::server_changes` had when the floor (see `floor`) was last raised.
     server_changes: u64,
     turn: Turn,
     link: Link,
-    /// The time at which the waiting commands were first outrun by another process, and how often they were outrun.
+    /// The time at which another process first appended before the waiting commands, and how often that has happened.
     outrun: Option<(Instant, u32)>,
-    /// The time at which the last batch of another process was absorbed.
+    /// The time at which this process last applied a batch of another process.
     contended: Option<Instant>,
     /// Locations of compacted rows that are still to be removed. `remove_at` is the earliest time for the next attempt.
     garbage: VecDeque<i64>,
@@ -80,7 +81,7 @@ struct Session {
     lacks_since: Option<Instant>,
 }
 
-/// The database can't be used.
+/// A period in which the database cannot be used.
 struct Outage {
     since: Instant,
     last_attempt: Instant,
@@ -129,7 +130,7 @@ impl Turns {
         }
     }
 
-    /// Returns a pending ticket, and makes the next turn report `event` for it, as if the batch had been in flight.
+    /// Returns a pending ticket. The driver's next turn gets `event` for this ticket, as if the batch had been in flight.
     fn later(&mut self, event: fn(Ticket) -> Event) -> Appended {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
@@ -156,7 +157,7 @@ impl Log for Turns {
 
     fn begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), NotNow> {
         let Self { runtime, session, outcome, .. } = self;
-        // The driver has published everything that was reported before.
+        // The driver has by now published all batches that this backend has reported to it.
         session.shared.publish(session.at.seq);
         session.outrun.take_if(|_| !matches!(outcome, Some(Event::Lost(_))));
         outcome.take().into_iter().for_each(&mut *report);
@@ -247,7 +248,7 @@ impl Session {
         self.turn.disconnect();
     }
 
-    /// Waits a moment after a failure. Returns false once the database has been away for too long.
+    /// Waits a moment after a failure. Returns false once the database has been unusable for too long.
     async fn wait_for_retry(&mut self, failure: &Failure) -> bool {
         self.disconnect();
         self.shared.health.write_failed(failure);
@@ -319,7 +320,7 @@ impl Session {
 
     async fn try_begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), Trouble> {
         let (address, shared) = (self.address.clone(), self.shared.clone());
-        // End the previous turn, which is still held if it appended nothing.
+        // End the previous turn. Its lock is still held if nothing was appended during that turn.
         self.turn.end().await;
         if self.outrun.is_some() {
             self.turn.prepare(&address).await?;
@@ -336,7 +337,7 @@ impl Session {
             shared.health.writing(self.turn.take(&address)).await?;
             timer.observe_duration();
             self.catch_up(report).await?;
-            // Wake the driver again, so that the turn ends even if the waiting commands' clients have gone.
+            // Wake the driver again, so that it releases the turn's lock even if the clients of the waiting commands have gone.
             shared.wake();
         } else if self.link.has_parcels() {
             let mut connection = self.take_connection().await?;
@@ -390,7 +391,7 @@ impl Session {
     /// Deletes rows. Returns false if they must stay for now, because deferred tombstones are still being stored.
     async fn remove(&mut self, locations: &[i64]) -> Result<bool, Failure> {
         let mut connection = self.take_connection().await?;
-        // The proof is needed because these rows can be live in a database that was restored to an older state.
+        // Check the server first, because these rows can be live in a database that was restored to an older state.
         let may_remove = !proof::prove(&mut connection, &self.address, &self.shared).await?.lacks_tombstones;
         if may_remove {
             let remove =
@@ -466,8 +467,8 @@ impl Rows for Turns {
 }
 
 impl Drop for Turns {
-    /// Removes this process from `kine_peers`. If it has left parcels in the database, the other processes later remove both
-    /// the parcels and its entry.
+    /// Removes this process from `kine_peers`. If this process has left temporary values (parcels, see `link`) in the database, the
+    /// other processes later remove both the parcels and the entry in `kine_peers`.
     fn drop(&mut self) {
         let Self { runtime, session, .. } = self;
         if let Some(mut connection) =

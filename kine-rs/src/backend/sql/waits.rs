@@ -1,7 +1,7 @@
 //! Finds out what the database waits for while a write does not commit, for the log and the status.
 //!
 //! PostgreSQL has no time limit for a session that waits for its client in the middle of a statement. If such a session of
-//! another process blocks our writes, this module terminates it.
+//! another process blocks our writes, this module terminates that session.
 
 use super::address::Address;
 use super::connection::{Connection, Idle, quick};
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const ASK_AFTER: Duration = Duration::from_secs(1);
-/// A stalled write is logged after this time, which is longer than the turn of another process.
+/// A stalled write is logged after this time. It is longer than a normal wait for another process's lock (see `turn`).
 const LOGGED_AFTER: Duration = Duration::from_secs(3);
 
-/// Condition for a session that has a lock for which a statement of the datastore waits.
+/// SQL condition that is true for a session whose lock blocks a statement of the datastore.
 macro_rules! holds_up {
     () => {
         "pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity

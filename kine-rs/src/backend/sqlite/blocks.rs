@@ -51,7 +51,8 @@ pub(super) fn read_in_blocks(connection: &Connection) {
     replace_methods(connection, |methods| &methods.reading);
 }
 
-/// Makes a connection to a new database write in blocks. It must be the thread's only such connection, and not in WAL mode.
+/// Makes a connection to a new database write in blocks. The thread must have no other connection that writes in blocks, and
+/// the database must not be in WAL mode.
 pub(super) fn write_in_blocks(connection: &Connection) {
     replace_methods(connection, |methods| &methods.filling);
 }

@@ -1,4 +1,4 @@
-//! Checkpoints on a thread of their own: committed pages move from the WAL into the database file while commits go on.
+//! Runs checkpoints on a separate thread: committed pages move from the WAL into the database file while commits continue.
 //!
 //! A passive checkpoint blocks neither the writer nor readers. SQLite itself syncs the file only once the whole WAL has been
 //! copied into it. The disk would then be busy for a tenth of a second, and every commit would wait. So this thread syncs after
@@ -23,7 +23,8 @@ use std::thread::JoinHandle;
 const WRITTEN_BYTES: u64 = 1 << 20;
 
 pub struct Checkpointer {
-    /// Holds at most one request: asking again while one waits changes nothing. Setting this to `None` ends the thread.
+    /// Requests a checkpoint. The channel holds one request, so a second request changes nothing while the first waits. Setting this
+    /// field to `None` ends the thread.
     ask: Option<SyncSender<()>>,
     /// Number of WAL pages that had been copied into the database file at the last checkpoint.
     moved_pages: Arc<AtomicU64>,
@@ -31,10 +32,10 @@ pub struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// `file` is the database.
+    /// `file` is the open database file.
     pub fn start(path: &Path, file: Arc<File>) -> rusqlite::Result<Self> {
         let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-        // Reads the schema, which opens the WAL.
+        // This statement reads the schema, and so opens the WAL.
         connection.pragma_update(None, "synchronous", "FULL")?;
         let (ask, asked) = sync_channel(1);
         let moved_pages = Arc::new(AtomicU64::new(0));
@@ -51,8 +52,8 @@ impl Checkpointer {
     }
 
     pub fn ask(&self) {
-        // A full channel means that a request is already waiting. A closed channel means that the thread is stopping the
-        // process.
+        // Errors are ignored. A full channel means that a request is already waiting. A closed channel means that the checkpoint
+        // thread is stopping the process.
         if let Some(ask) = &self.ask {
             ask.try_send(()).ok();
         }

@@ -15,7 +15,7 @@ use rusqlite::{Connection, OptionalExtension};
 const CHUNK_BYTES: Threshold = Threshold::new(4096, 512);
 /// `visit` skips over up to this many unneeded rows to reach the next wanted row. For a larger gap it starts a new query.
 const GAP_MAX: Threshold = Threshold::new(64, 4);
-/// Limit on the memory for the remaining rows of changed chunks during one removal.
+/// Limit on the memory that one removal uses for the rows that remain from partly removed chunks.
 const REST_BYTES_MAX: usize = 1 << 20;
 
 /// The seed for the checksums of rows.
@@ -50,7 +50,7 @@ impl Packer {
         self.last = (row.version.location, row.version.mod_revision);
     }
 
-    /// Writes the chunk that is not complete, if there is one.
+    /// Writes the last, incomplete chunk, if there is one.
     pub fn finish(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         if !self.rows.is_empty() {
             let (location, revision) = self.last;
@@ -63,10 +63,10 @@ impl Packer {
     }
 }
 
-/// Removes rows in the caller's transaction, ignoring those that are already gone. `locations` must be in ascending order.
+/// Removes rows in the caller's transaction, ignoring rows that are already gone. `locations` must be in ascending order.
 ///
 /// The remaining rows of the affected chunks are written again afterwards, all together. If they were written one by one,
-/// they would take pages among the freed ones, and every later use of those free pages would rewrite a whole disk block for
+/// they would be scattered among the freed pages. Every later use of such a free page would then rewrite a whole disk block for
 /// one page.
 pub(super) fn remove(connection: &Connection, mut locations: &[Location]) -> rusqlite::Result<()> {
     let mut last_within = connection.prepare_cached("SELECT max(location) FROM rows WHERE location <= ?1")?;
@@ -77,7 +77,7 @@ pub(super) fn remove(connection: &Connection, mut locations: &[Location]) -> rus
     while let Some(&first) = locations.first() {
         let mut last = None;
         if boundary == Some(first) {
-            // Chunks that lose all their rows are removed unread.
+            // Chunks that lose all their rows are removed without being read.
             let consecutive = (first..).zip(locations).take_while(|(expected, found)| expected == *found);
             last = last_within.query_row([first + consecutive.count() as Location - 1], |row| row.get(0))?;
             last = last.filter(|last| *last >= first);
@@ -155,8 +155,8 @@ pub(super) fn walk(
     Ok(())
 }
 
-/// Calls `each` with the value of every row at `locations`, which must ascend, and with its index in `locations`. Returns
-/// the first location that has no row.
+/// Calls `each` for every row at `locations`, with the row's value and its index in `locations`. The locations must ascend.
+/// Returns the first location that has no row.
 pub(super) fn visit(
     connection: &Connection,
     locations: &[Location],
@@ -168,7 +168,7 @@ pub(super) fn visit(
     while next < locations.len() {
         let wanted = locations[next];
         let mut chunks = statement.query([wanted])?;
-        // Chunks are keyed by their last row, so a location is in the first chunk whose key is not below it.
+        // Chunks are keyed by the location of their last row, so a row is in the first chunk whose key is at or above its location.
         loop {
             let Some(chunk) = chunks.next()? else { return Ok(Some(locations[next])) };
             let last: Location = chunk.get(0)?;

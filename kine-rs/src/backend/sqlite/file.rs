@@ -1,6 +1,6 @@
-//! The database file: the program that it belongs to, the settings of every connection, and the errors of opening it.
+//! The database file: which program it belongs to, the settings of every connection, and the errors of opening it.
 //!
-//! Nothing is changed before the file is known to be ours and of a format that this release writes.
+//! Nothing is changed until we know that the file is ours, and that it has a format which this release writes.
 
 use super::{APPLICATION_ID, FORMAT, VALUE_BYTES_MAX, stub};
 use crate::backend::files::go_kine;
@@ -29,7 +29,9 @@ pub enum OpenError {
     Foreign { path: PathBuf, application_id: i64 },
     #[error("database {path} is not empty; it was left untouched, use another path or move it away")]
     NotEmpty { path: PathBuf },
-    #[error("database {path} is open in another process; stop that process (perhaps a Go kine) and start again")]
+    #[error(
+        "database {path} is open in another process; stop that process (perhaps a Go kine) and start again"
+    )]
     InUse { path: PathBuf },
     #[error(
         "database {path} has a table \"kine\" without column {missing}, which no kine from 0.9 to 0.16 writes; \
@@ -59,7 +61,7 @@ pub enum OpenError {
     Sqlite { path: PathBuf, error: rusqlite::Error },
 }
 
-/// Opens a connection. Sizes are bounded, and a hostile file can't run code through its schema.
+/// Opens a connection with limits on sizes, and with settings that stop a hostile file from running code through its schema.
 pub(super) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
@@ -78,8 +80,8 @@ pub(super) fn connect_to_unknown(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// Creates the database's directory if it is missing, durably: the name of each new directory is synced in its parent. SQLite
-/// syncs the names in the directory itself with its first commit.
+/// Creates the database's directory if it is missing. The parent of each new directory is synced, so that the new directory is
+/// durable. SQLite syncs the database's own directory with its first commit.
 pub(in crate::backend) fn create_directory(path: &Path) -> Result<(), OpenError> {
     use std::os::unix::fs::DirBuilderExt;
     let absent = |ancestor: &&Path| !ancestor.as_os_str().is_empty() && !ancestor.exists();
@@ -107,13 +109,13 @@ pub(super) fn create_file(path: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Opens the database file directly, in addition to SQLite's connections. Closing the file releases all locks that this
-/// process has on it, including SQLite's, so it must outlive the connections.
+/// Opens the database file directly, in addition to SQLite's connections. Closing the returned file releases all locks that this
+/// process has on the database, including SQLite's locks. So the returned file must outlive the connections.
 pub(super) fn open_file(path: &Path) -> Result<File, OpenError> {
     File::open(path).map_err(|error| OpenError::File { path: path.into(), error })
 }
 
-/// Refuses the path of a store that was migrated to row files. Otherwise an empty database would be created beside them.
+/// Refuses the path of a store that was migrated to row files. Otherwise an empty database would be created beside those files.
 pub(super) fn check_not_moved(path: &Path) -> Result<(), OpenError> {
     let dir = rows_directory(path);
     if dir.exists() {
@@ -122,7 +124,7 @@ pub(super) fn check_not_moved(path: &Path) -> Result<(), OpenError> {
     if stub::is_at(path) { Err(OpenError::OnlyStub { path: path.into(), dir }) } else { Ok(()) }
 }
 
-/// Refuses a write-ahead log without its database: SQLite would delete it, with the newest writes in it.
+/// Refuses a write-ahead log whose database file is missing. SQLite would delete that log, and the newest writes with it.
 pub(super) fn check_whole(path: &Path) -> Result<(), OpenError> {
     let bytes = |file: &Path| file.metadata().map_or(0, |found| found.len());
     let is_only_log = bytes(path) == 0 && bytes(&beside(path, "-wal")) > 0;

@@ -20,7 +20,7 @@ use std::fs::File;
 use std::num::NonZeroU64;
 use std::path::Path;
 
-/// Bytes of rows after which the kernel is asked to begin writing them to the disk.
+/// After this many bytes of rows, the kernel is asked to begin writing them to the disk.
 const DISK_BYTES: usize = 16 << 20;
 
 pub struct Filler<'c> {
@@ -62,9 +62,10 @@ impl<'c> Filler<'c> {
     }
 }
 
-/// Starts writing the file to disk while rows are still being added. Otherwise the final commit would wait for all of them.
+/// Starts writing the file to disk while rows are still being added. Otherwise the final commit would wait until the whole file
+/// is written.
 struct DiskAhead<'c> {
-    /// The database.
+    /// The database file.
     file: &'c File,
     /// Bytes of rows added since the kernel was last asked to write.
     added: usize,
@@ -90,7 +91,7 @@ impl DiskAhead<'_> {
 }
 
 /// Creates a database and lets `fill` put the data into it. Refuses an existing file that is not empty. The database has a
-/// temporary name until it is complete, because the next start would take a partial database for a new store.
+/// temporary name until it is complete, because the next start would mistake a partial database for a new store.
 pub fn create<T, E: From<OpenError>>(
     options: &Options,
     fill: impl FnOnce(&mut Filler) -> Result<T, E>,

@@ -1,30 +1,31 @@
-//! The image of the index beside the database: its file, and the checks that it matches the database's rows.
+//! The *image* is a copy of the index in a file beside the database. This module has that file, and the checks that it matches
+//! the database's rows.
 //!
 //! Invariant: an image is used only if a record in the database names it by its random id. That record is committed after the
-//! image is durable, so a database with the record has every row that the image knows, except those that compaction has
+//! image is durable, so a database with the record has every row that the image knows, except the rows that compaction has
 //! dropped. The record is removed when another program changes any row (`GUARDS`), and by any start that does not use the
-//! image. So no older or newer copy of either file can be mistaken for the right one.
+//! image. So no older or newer copy of the image or of the database can be mistaken for the right one.
 //!
 //! An unusable image is not an error: all rows are read instead.
 //!
 //! # Why an image never makes an answer wrong
 //!
 //! - *The image comes from this database's past.* The id is random, and is part of the header and of every block's checksum.
-//!   The database got the id in a commit after all rows that the image knows, so a database with the id has had all of them.
-//!   A copy of `state.db` that lacks the image file, or has an older or newer one, has another id or none. So does a restored
-//!   or taken-over database.
+//!   The id was committed after all rows that the image knows, so a database with the id has had all of those rows.
+//!   If a copy of `state.db` lacks the image file, or has an older or newer image file, then it has another id or no id. The
+//!   same holds for a restored or taken-over database.
 //! - *No row was changed or added without the image's knowledge.* When another program (including an older release of ours)
 //!   inserts, updates or deletes rows, the triggers remove the record in the same transaction. A start that did not use the
 //!   image removes the record before it appends a row. `VACUUM` and `Defragment` leave locations as they are.
 //! - *Rows that compaction has dropped since then are not needed.* Let the image end before location L, and let R be the
 //!   compact revision in the records.
-//!   1. Tombstones at or above L are not deleted before a later image is named. If no image is named yet, the same holds for
-//!      the tombstones after the image that is being written.
+//!   1. Tombstones at or above L are not deleted before the record names a later image. If the record names no image yet, the
+//!      same holds for the tombstones after the image that is being written.
 //!   2. Rows after the image are applied again in their order. The last row of a key is its live version or a tombstone, so
-//!      it exists, and the key is live or deleted as it should be.
-//!   3. A row that is missing between two rows of a key was a put whose successor is at or below R. The version before it
-//!      gets the wrong end revision, but both the wrong and the right end are at or below R. No read at or above R can see
-//!      that version, and compaction removes it again.
+//!      that row still exists, and the key is live or deleted as it should be.
+//!   3. A row that is missing between two rows of a key was a put whose successor is at or below R. The version before the
+//!      missing row gets the wrong end revision, but both the wrong and the right end are at or below R. No read at or above R
+//!      can see that version, and compaction removes it again.
 //!   4. Deleting a row that is gone is no error.
 //! - *A mistake in this reasoning would be detected.* 32 live keys are compared with their rows before the first answer, and
 //!   all rows are compared with the index in the background. A difference removes the image and stops the process, and the
@@ -43,8 +44,8 @@ use crate::threshold::Threshold;
 use rusqlite::Connection;
 use std::path::Path;
 
-/// Triggers that invalidate the image when a program that does not know about it, such as an older release, changes rows.
-/// Our own connections run no triggers.
+/// Triggers that invalidate the image when rows are changed by a program that does not know about images, such as an older
+/// release. Our own connections run no triggers.
 pub(super) const GUARDS: &str = "
 CREATE TRIGGER IF NOT EXISTS index_void_by_insert AFTER INSERT ON rows
 BEGIN DELETE FROM records WHERE bucket = 0 AND key = CAST('index' AS BLOB); END;
@@ -89,7 +90,7 @@ pub(super) fn files(database: &Path, fsync: bool) -> ImageFiles {
     ImageFiles::new(beside(database, ".index"), beside(database, ".index.new"), fsync)
 }
 
-/// Reads the state from the image that the database names. Returns `None` if the database names no image.
+/// Reads the state from the image whose id is recorded in the database. Returns `None` if no id is recorded.
 pub(super) fn load(files: &ImageFiles, connection: &Connection) -> Result<Option<State>, Unusable> {
     let Some(id) = meta(connection, IMAGE)? else { return Ok(None) };
     let state = files.read(ImageId(id))?.ok_or(Unusable::NoFile)?;

@@ -10,7 +10,7 @@ use std::path::Path;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Inspected {
-    /// Opening the database would upgrade it to a format that the release which wrote it cannot read.
+    /// Opening the database would upgrade its format. The release that wrote the database could then no longer read it.
     pub needs_upgrade: bool,
     /// The database has served clients, which know its cluster id and member id.
     pub has_ids: bool,
@@ -20,7 +20,8 @@ pub struct Inspected {
     pub has_kine_table: bool,
 }
 
-/// True if the database or its write-ahead log is not empty. The stub in a member's directory counts as empty.
+/// True if the database or its write-ahead log is not empty. The placeholder file in a raft member's directory (see `stub`)
+/// counts as empty.
 pub fn has_data(database: &Path) -> bool {
     // A dangling symlink may point to a disk that is not mounted now.
     if database.is_symlink() && !database.exists() {
@@ -33,7 +34,7 @@ pub fn has_data(database: &Path) -> bool {
 /// Reads a database that exists, and that this process does not have open.
 ///
 /// # Errors
-/// When it cannot be read, or is neither ours nor the Go kine's.
+/// Fails if the database cannot be read, or belongs neither to us nor to the Go kine.
 pub fn inspect(path: &Path) -> Result<Inspected, OpenError> {
     check_whole(path)?;
     let failed = |error| from_sqlite(path, error);

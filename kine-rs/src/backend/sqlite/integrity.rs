@@ -1,7 +1,8 @@
-//! Checks that run in the background, because the first requests can't wait for them. One is SQLite's own check of a large
-//! file. The other compares all rows with an index that was loaded from an image.
+//! Checks that run in the background, because the first requests cannot wait for them. One is SQLite's own check of a large
+//! file. The other compares all rows with an index that was loaded from its image file (see `index`).
 //!
-//! Damage stops the process, because the store's answers could be wrong. The checks end early when the store is closed.
+//! If a check finds damage, it stops the process, because the store's answers could be wrong. The checks end early when the store
+//! is closed.
 
 use super::blocks::read_in_blocks;
 use super::file::{check_integrity, connect};
@@ -71,8 +72,8 @@ impl IntegrityCheck {
     }
 }
 
-/// Compares the index with all rows. If they differ, removes the image before stopping, so that the next start cannot use
-/// it.
+/// Compares the index with all rows. If they differ, removes the index's image file before stopping the process, so that the
+/// next start cannot use that file.
 fn check_index(connection: &Connection, index: &LoadedIndex, stop: impl Fn(&str)) {
     let LoadedIndex { state, files } = index;
     let file = files.path().display();
@@ -81,7 +82,9 @@ fn check_index(connection: &Connection, index: &LoadedIndex, stop: impl Fn(&str)
         Err(Unusable::Sqlite(error)) => stop(&format!("index {file} cannot be checked: {error}")),
         Err(why) => {
             files.tidy(false);
-            stop(&format!("index {file}: {why}. The index file was removed, and the next start reads all rows"));
+            stop(&format!(
+                "index {file}: {why}. The index file was removed, and the next start reads all rows"
+            ));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Builds the state from a database's records and rows. With an image of the index, only the rows after the image are read.
+//! Builds the state from a database's records and rows. If there is an image (a saved copy) of the index, only the rows that
+//! are newer than the image are read.
 
 use super::chunks;
 use super::file::{OpenError, connect, from_sqlite};
@@ -15,7 +16,7 @@ use std::path::Path;
 
 pub(super) struct Loaded {
     pub state: State,
-    /// The first location after the image that the index was read from; `None`: it was built from all rows.
+    /// The first location that the loaded image does not cover. `None` if the index was built from all rows.
     pub covered: Option<Location>,
 }
 
@@ -63,7 +64,7 @@ fn from_rows(path: &Path, connection: &Connection, records: &[Record]) -> Result
     Ok(Loaded { state: compact_past_gaps(rebuild.finish()), covered: None })
 }
 
-/// Reads all rows with one thread per core. Returns the threads' parts in the order of their locations.
+/// Reads all rows with one thread per core. Returns the part of the index that each thread has built, ordered by location.
 fn read_all(path: &Path, connection: &Connection) -> Result<Vec<Rebuild>, OpenError> {
     let last = chunks::last_location(connection).map_err(|error| from_sqlite(path, error))?;
     let parts = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
@@ -84,7 +85,7 @@ fn read_part(path: &Path, locations: Range<Location>) -> Result<Rebuild, OpenErr
     Ok(part)
 }
 
-/// Reads rows in order, without their values; all must be of `revision` or a later one.
+/// Reads rows in order, without their values. Every row must have the revision `revision` or a later one.
 fn read_rows(
     path: &Path,
     connection: &Connection,

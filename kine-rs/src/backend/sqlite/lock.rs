@@ -29,8 +29,8 @@ pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy)
 }
 
-/// The program that holds the write lock of a database in WAL mode, as the kernel lists it. The lock is a byte range of the
-/// `-shm` file, which must not be opened for this: closing it would release the locks of this process.
+/// The program that holds the write lock of a database in WAL mode, according to the kernel's list of locks. The lock is a byte
+/// range of the `-shm` file. This function must not open that file, because closing it would release this process's locks.
 fn lock_holder(database: &Path) -> Option<String> {
     use std::os::unix::fs::MetadataExt;
     /// Offset of SQLite's write lock in the `-shm` file.

@@ -36,7 +36,8 @@ const CHECK_FIRST_BYTES_MAX: Threshold = Threshold::new(64 << 20, 256 << 10);
 /// Time that the writer waits for another program's transaction before it logs who holds the lock. It then keeps waiting.
 const LOCK_REPORTED_AFTER: Duration = Duration::from_secs(1);
 
-/// Names of the backend's own records: ids of the store and of this member, and the number of its starts. 8 bytes, big endian.
+/// Names of the backend's own records: the ids of the store and of this member, and the number of starts. Each value has
+/// 8 bytes, big endian.
 const CLUSTER_ID: &[u8] = b"cluster_id";
 pub(super) const MEMBER_ID: &[u8] = b"member_id";
 const TERM: &[u8] = b"term";
@@ -108,7 +109,7 @@ pub(in crate::backend) fn open_database(options: &Options) -> Result<Database, O
     let check = IntegrityCheck::start(path.clone(), pages, loaded).map_err(failed)?;
     let mut writer = SqliteWriter::new(connection, options, file, lock, check).map_err(failed)?;
     writer.begin_run(records).map_err(failed)?;
-    // Remove unused images only after `begin_run` has removed the record that may refer to them.
+    // Remove unused image files of the index only after `begin_run` has removed the record that may refer to them.
     files.tidy(covered.is_some());
     let images = Images { store: Box::new(files), covered };
     Ok(Database { writer, reader, state, identity, images })
@@ -128,8 +129,8 @@ fn configure_writer(connection: &Connection, options: &Options, fresh: bool) -> 
 }
 
 /// Returns the store's ids, which are generated at its creation, and the records that this start must store. The term grows
-/// by one with each start, as a member's term would with each election. If the image of the index was not used, its record
-/// is removed, because new rows may now get locations that the image also has.
+/// by one with each start, as a raft member's term would with each election. If the image of the index was not used, the record
+/// that names the image is removed, because new rows may now get locations that the image also has.
 fn identify(
     connection: &Connection,
     covered: Option<Location>,

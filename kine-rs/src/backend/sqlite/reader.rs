@@ -16,15 +16,15 @@ const IDLE_MAX: usize = 4;
 
 pub struct SqliteReader {
     path: PathBuf,
-    /// Idle connections. The pool is never empty while no read is running, so if no file can be opened, a read can wait for
-    /// another read's connection.
+    /// Idle connections. While no read is running, the pool has at least one connection. So if no file can be opened, a read can wait
+    /// for the connection of another read.
     pool: Mutex<Vec<Connection>>,
     returned: Condvar,
     _file: Arc<File>,
 }
 
 impl SqliteReader {
-    /// `file` is the database (`file::open_file`).
+    /// `file` is the open database file (see `file::open_file`).
     pub fn new(path: PathBuf, file: Arc<File>) -> rusqlite::Result<Self> {
         let first = open(&path)?;
         Ok(SqliteReader { path, pool: Mutex::new(vec![first]), returned: Condvar::new(), _file: file })
@@ -41,7 +41,7 @@ impl SqliteReader {
         result
     }
 
-    /// An idle connection, or else a new one.
+    /// Takes an idle connection, or else opens a new one.
     fn take(&self) -> Result<Connection, ReadError> {
         let pooled = self.pool().pop();
         if let Some(connection) = pooled {
@@ -66,7 +66,7 @@ const POISONED: &str = "no holder of the connection pool panics";
 
 fn open(path: &Path) -> rusqlite::Result<Connection> {
     let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
-    // Reads the schema, which opens the WAL: no later read has to open a file.
+    // This statement reads the schema, and so opens the WAL. No later read has to open a file.
     connection.pragma_update(None, "cache_size", -1024)?;
     read_in_blocks(&connection);
     Ok(connection)

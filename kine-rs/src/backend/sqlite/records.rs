@@ -40,7 +40,7 @@ pub(super) fn read(path: &Path, connection: &Connection) -> Result<Vec<Record>, 
     Ok(records)
 }
 
-/// Content of a record of `Bucket::Meta` that has `N` bytes; any other length counts as absent.
+/// The content of a record in `Bucket::Meta`. A record whose length is not `N` bytes counts as absent.
 pub(super) fn meta<const N: usize>(connection: &Connection, key: &[u8]) -> rusqlite::Result<Option<[u8; N]>> {
     let select = "SELECT value FROM records WHERE bucket = ?1 AND key = ?2";
     let value: Option<Vec<u8>> =

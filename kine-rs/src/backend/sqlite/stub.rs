@@ -20,7 +20,7 @@ pub fn is_at(database: &Path) -> bool {
         && fs::read(database).is_ok_and(|found| found == content())
 }
 
-/// Replaces the database with the stub in one step, then removes the files that went with it.
+/// Replaces the database with the stub in one step, then removes the database's accompanying files, such as its WAL.
 pub fn write(database: &Path) -> io::Result<()> {
     atomic_file::replace(database, &content(), &beside(database, ".stub"))?;
     remove_companions(database)
@@ -32,11 +32,11 @@ fn content() -> [u8; BYTES] {
     let mut put = |offset: usize, bytes: &[u8]| page[offset..offset + bytes.len()].copy_from_slice(bytes);
     put(0, b"SQLite format 3\0");
     put(16, &(BYTES as u16).to_be_bytes());
-    // Versions for writing and reading, reserved bytes, and three fixed fractions.
+    // The file format versions for writing and reading, the reserved bytes per page, and the three fixed payload fractions.
     put(18, &[1, 1, 0, 64, 32, 32]);
     put(60, &FORMAT.to_be_bytes());
     put(68, &(APPLICATION_ID as u32).to_be_bytes());
-    // The table of the schema: a leaf without cells, whose content begins at the end of the page.
+    // The schema table: a leaf page without cells, whose content begins at the end of the page.
     put(100, &[13]);
     put(105, &(BYTES as u16).to_be_bytes());
     page

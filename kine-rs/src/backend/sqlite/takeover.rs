@@ -1,4 +1,4 @@
-//! Taking over a database that the Go kine wrote: its table becomes our rows, in one transaction, once.
+//! Takes over a database that the Go kine wrote: converts its table to our rows, once and in one transaction.
 //!
 //! Invariant: a file is wholly kine's or wholly ours, whenever the process or the machine stops. Revisions, keys, values,
 //! create revisions and the history since the last compaction stay as they are, so clients resume their watches. `open` calls
@@ -58,8 +58,8 @@ pub(super) fn take_over(path: &Path) -> Result<(), OpenError> {
     connection.close().map_err(|(_, error)| failed(error))
 }
 
-/// Refuses a file that another process keeps open. Without a WAL an idle kine holds no lock, so SQLite would not notice it.
-/// Even a kine that this process cannot see loses no write: each of its writes either precedes the takeover's transaction
+/// Refuses a file that another process keeps open. Without a WAL an idle kine holds no lock, so SQLite would not notice that kine.
+/// No write is lost even if this process cannot see the kine: each write of that kine either precedes the takeover's transaction
 /// or fails.
 fn refuse_if_open(path: &Path) -> Result<(), OpenError> {
     let before = other_holders(path);
@@ -72,7 +72,7 @@ fn refuse_if_open(path: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Ids of the other processes that have the file open, as far as this one may see them.
+/// Ids of the other processes that have the file open, as far as this process is allowed to see them.
 fn other_holders(path: &Path) -> BTreeSet<OsString> {
     let identity = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
@@ -80,7 +80,7 @@ fn other_holders(path: &Path) -> BTreeSet<OsString> {
         return BTreeSet::new();
     };
     let file = identity(&path);
-    // Compare names before calling stat, because another open file may be on a network server that hangs.
+    // Compare file names before calling stat, because another open file may be on a network file system that hangs.
     let is_file = |link: &Path| {
         std::fs::read_link(link).is_ok_and(|target| target.file_name() == path.file_name())
             && identity(link) == file
@@ -111,7 +111,7 @@ fn check_columns(path: &Path, connection: &Connection) -> Result<(), OpenError> 
     }
 }
 
-/// Copies all rows and reads them back; returns their number and the revision reached.
+/// Copies all rows and reads them back. Returns the number of rows and the resulting revision.
 fn convert(path: &Path, connection: &Connection) -> Result<(u64, i64), OpenError> {
     let failed = |error| from_sqlite(path, error);
     let compacted: i64 = connection
@@ -159,7 +159,8 @@ fn add(tally: &mut Tally, RowRef { version, key, value, .. }: &RowRef<'_>) {
         .add(&[version.mod_revision, version.create_revision, version.version, version.lease], &[key, value]);
 }
 
-/// The highest id that kine's table ever assigned. Its row may be gone, but its revision must not be used again.
+/// The highest id that kine's table ever assigned. The row with that id may be gone, but the id must not be used again as a
+/// revision.
 fn highest_id(connection: &Connection) -> rusqlite::Result<i64> {
     let counted: bool = connection.query_row(
         "SELECT count(*) > 0 FROM sqlite_schema WHERE name = 'sqlite_sequence'",

@@ -1,7 +1,8 @@
 //! Upgrades a database from format 1, which has one table entry per row, to the current format. It runs once, in one
 //! transaction.
 //!
-//! Locations stay as they are. The image of the index is discarded, because the triggers that guard it belong to the old table.
+//! Locations stay as they are. The image file of the index is discarded, because the triggers that invalidate the image belong to
+//! the old table.
 
 use super::chunks::Packer;
 use super::file::{OpenError, from_sqlite};

@@ -35,18 +35,19 @@ const CHECKPOINT_BYTES: u64 = 4 << 20;
 /// the writer does this only once at most `LAST_PART_BYTES` are left to copy, or the WAL has reached twice this size.
 const WAL_BYTES_MAX: Threshold = Threshold::new(32 << 20, 1 << 20);
 const LAST_PART_BYTES: u64 = 512 << 10;
-/// Free space that may always stay in the file. More free space is released automatically only if at most
-/// `COPIED_BYTES_MAX` of data must be copied for that, because writes wait meanwhile.
+/// Free space that may always stay in the file. Free space beyond this is released automatically only if the release copies at
+/// most `COPIED_BYTES_MAX` of data, because writes wait during the copy.
 const FREE_BYTES_KEPT: u64 = 4 << 20;
 const COPIED_BYTES_MAX: u64 = 8 << 20;
-/// A defragmentation runs only if at least one part in this many of the file is free, because all writes wait for it.
+/// A defragmentation runs only if at least 1 / `DEFRAGMENTED_PART` of the file is free, because all writes wait for it.
 const DEFRAGMENTED_PART: u64 = 16;
-/// Written to find out whether a full disk has space again: a few pages, so that the next small write fits too.
+/// Size of the test write that finds out whether a full disk has space again. It is a few pages, so that the next small write
+/// fits too.
 const PROBE_BYTES: usize = 64 << 10;
-/// The disk counts as full when less than this is free, or less than an eighth of a small disk. The reserve is for
-/// deletions and compactions.
+/// The disk counts as full when less than this reserve is free. On a small disk, the reserve is an eighth of the disk. The
+/// reserve is kept for deletions and compactions.
 const SPACE_KEPT_BYTES: u64 = 64 << 20;
-/// Free space beyond the reserve that a full disk must have before it no longer counts as full.
+/// A full disk counts as full until it has this much free space in addition to the reserve.
 const SPACE_REGAINED_BYTES: u64 = 1 << 20;
 /// Interval between checks of the free space while the driver is active.
 const SPACE_WATCHED_EVERY: Duration = Duration::from_millis(10);
@@ -109,7 +110,8 @@ impl SqliteWriter {
         })
     }
 
-    /// Stores the records of this start, before any other write. On a full disk the store serves reads without them.
+    /// Stores the records of this start, before any other write. If the disk is full, the store serves reads although these
+    /// records are not stored.
     pub fn begin_run(&mut self, records: Vec<StoredRecord>) -> rusqlite::Result<()> {
         self.unstored = records;
         match self.write(&Batch::default()) {
@@ -156,7 +158,7 @@ impl SqliteWriter {
         Ok(())
     }
 
-    /// Removes rows without waiting for the disk: after a power cut they reappear, and are removed again.
+    /// Removes rows without syncing the disk. After a power cut the rows reappear, and are removed again.
     fn remove_rows(&mut self, locations: &[Location]) -> rusqlite::Result<()> {
         if self.durable == Durable::AtCommit {
             self.connection.execute_batch("PRAGMA synchronous = NORMAL")?;
@@ -176,7 +178,7 @@ impl SqliteWriter {
         self.commit()
     }
 
-    /// Rolls back a write that failed only for lack of space or of the lock. Any other error is fatal.
+    /// Rolls back a write that failed only because the disk is full or another program holds the lock. Any other error is fatal.
     fn undo(&mut self, error: rusqlite::Error) -> CommitError {
         let reason = if is_full(&self.connection, &error) {
             CommitError::Full
@@ -197,13 +199,14 @@ impl SqliteWriter {
     /// Overwrites a failed commit that may be complete in the WAL, so that a restart cannot find it.
     fn overwrite(&mut self) -> rusqlite::Result<()> {
         match self.set_record(&probe(Some(vec![0]))) {
-            // This write failed at the same late step, so it has already replaced the failed commit in the WAL.
+            // This write also failed only after it had reached the WAL, so it has already overwritten the failed commit there.
             Err(error) if is_in_wal(&error) => Ok(()),
             result => result,
         }
     }
 
-    /// Runs a statement to its end: a vacuum returns a row for every page, and stops if the next row is not read.
+    /// Runs a statement to its end. This matters for a vacuum, which returns a row for every page, and stops if the next row is not
+    /// read.
     fn run(&mut self, statement: &str) -> Result<(), CommitError> {
         let run = || -> rusqlite::Result<()> {
             let mut statement = self.connection.prepare_cached(statement)?;
@@ -260,7 +263,7 @@ impl SqliteWriter {
 }
 
 impl Drop for SqliteWriter {
-    /// Truncates the WAL, so that the next start need not read it. SQLite would do that itself only if no reader had a
+    /// Truncates the WAL, so that the next start need not read it. SQLite would truncate the WAL itself only if no reader had a
     /// connection.
     fn drop(&mut self) {
         self.check = None;
@@ -271,7 +274,8 @@ impl Drop for SqliteWriter {
 }
 
 /// True if the `-shm` file, which is the index of the WAL, could not grow. SQLite writes to that file last, so the failed
-/// transaction can be complete in the WAL. A restart would find it there until the next transaction overwrites it.
+/// transaction can be complete in the WAL. Until the next transaction overwrites it, a restart would recover the failed
+/// transaction.
 fn is_in_wal(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_SHMSIZE)
 }
@@ -290,7 +294,7 @@ impl Log for SqliteWriter {
         self.is_stopping = listener.is_stopping;
     }
 
-    /// Always allows appending, because no other process shares the file. It only checks the free space.
+    /// Only checks the free space. Appending is always allowed, because no other process shares the file.
     fn begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), NotNow> {
         let is_time = self.watched_at.is_none_or(|at| at.elapsed() >= SPACE_WATCHED_EVERY);
         if !self.is_full && is_time && self.spare_bytes() == 0 {
@@ -334,7 +338,7 @@ impl Rows for SqliteWriter {
         self.set_record(&image_record(Some(image))).map_err(|error| self.undo(error))
     }
 
-    /// Free pages are normally kept for later writes. If many stayed unused between the last two compactions, the file is
+    /// Free pages are normally kept for later writes. If many free pages stayed unused between the last two compactions, the file is
     /// defragmented, provided that little data has to be copied.
     fn release_space(&mut self) -> Result<bool, CommitError> {
         let unneeded = std::mem::take(&mut self.unneeded);

@@ -1,7 +1,7 @@
 //! A duration as Go spells it: `1h30m`, `8760h0m0s`, `1.5s`, `-2ms`.
 //!
-//! Kubernetes objects carry durations in this form, so a file that upstream wrote must read back, and what we write must
-//! look the same. Invariant: parsing what `Display` wrote gives an equal value.
+//! Kubernetes objects carry durations in this form. So we must be able to read what upstream's programs wrote, and what we write
+//! must look the same. Invariant: parsing the output of `Display` gives an equal value.
 
 use std::fmt;
 use std::str::FromStr;
@@ -88,7 +88,7 @@ impl FromStr for GoDuration {
 
 /// `number` (digits with at most one point) times `unit_nanos`, cut to whole nanoseconds.
 fn scaled(number: &str, unit_nanos: u64) -> Result<i128, ParseDurationError> {
-    /// More digits cannot fit in 292 years of nanoseconds.
+    /// A number with more digits would exceed the longest duration, which is 292 years in nanoseconds.
     const DIGITS_MAX: usize = 20;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && fraction.is_empty()) || whole.len() > DIGITS_MAX || fraction.contains('.') {

@@ -1,8 +1,8 @@
 //! etcd's command line: translates its flags and `ETCD_*` variables into the configuration of this server.
 //!
 //! `parse` reads the flags as etcd does, `table` lists them, `value` checks their types, and this file applies them. Flags
-//! without effect are listed in one warning. Flags that ask for something unsupported are refused, and so is everything that
-//! etcd refuses, with etcd's texts.
+//! without effect are listed in one warning. Flags that ask for something unsupported are refused. Everything that etcd refuses is
+//! refused here too, with etcd's error texts.
 
 mod data_dir;
 mod first_start;
@@ -261,7 +261,8 @@ impl Etcd {
                     Duration::ZERO => GRPC_PING_INTERVAL_MIN,
                     interval => interval,
                 }),
-                // On a TLS port that also serves HTTP, etcd has Go's HTTP server in front of gRPC, and that counts no pings.
+                // On a TLS port that also serves HTTP, etcd has Go's HTTP server in front of gRPC, and that server does not count
+                // pings.
                 pings_counted_beside_http: false,
                 ..Connections::default()
             },
@@ -300,7 +301,7 @@ impl Etcd {
     }
 }
 
-/// The address from which this machine reaches other networks.
+/// The local IP address through which this machine reaches other networks.
 fn default_address() -> Option<IpAddr> {
     // Connecting a UDP socket sends nothing. 192.0.2.1 is reserved for documentation, so only the default route leads there.
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -368,8 +369,8 @@ impl Flags<'_> {
         }
     }
 
-    /// URLs at which others find this member. As in etcd, an address of this machine replaces the default host `localhost` if
-    /// the member listens on all addresses.
+    /// URLs at which others find this member. As in etcd, if the member listens on all addresses, the default host `localhost` is
+    /// replaced with an address of this machine.
     fn advertised(&self, flag: &str, listen: &str) -> Vec<String> {
         let (urls, listens) = (self.list(flag), self.list(listen));
         let port = listens.first().and_then(|url| url.split_once("://0.0.0.0:")).map(|(_, port)| port);

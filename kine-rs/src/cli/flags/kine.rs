@@ -22,7 +22,7 @@ use std::time::Duration;
 
 const METRICS_ADDRESS: &str = ":8080";
 
-/// kine refuses smaller batches.
+/// The smallest `--compact-batch-size` that kine accepts.
 const COMPACT_BATCH_SIZE_MIN: u64 = 100;
 
 /// Flags that are accepted without effect: they are about connection pools, batch sizes, peers and S3, which
@@ -52,7 +52,8 @@ const WITHOUT_MEANING: [&str; 19] = [
 /// TLS flags for the connection to a database server. They have no effect on other backends.
 const FOR_SERVERS: [&str; 4] = ["ca_file", "cert_file", "key_file", "skip_verify"];
 
-/// Flags that have no effect unless both a certificate and its key are given. If one is missing, kine also serves without TLS.
+/// Flags that have no effect unless both a certificate and its key are given. If the certificate or the key is missing, the
+/// server runs without TLS, as the Go kine does.
 const FOR_TLS: [&str; 3] = ["server_cert_file", "server_key_file", "trusted_ca_file"];
 
 #[derive(Debug, clap::Args)]
@@ -251,7 +252,7 @@ impl Flags {
     /// Prints the help, the version or an error, and returns the exit code. As in kine, an error gives 1 and not clap's 2.
     pub fn parse(arguments: Vec<String>) -> Result<Flags, ExitCode> {
         Flags::try_parse(arguments).map_err(|error| {
-            // If the output is closed, there is no other place to report to.
+            // Ignore a failure to print: if the output is closed, the failure cannot be reported anywhere.
             error.print().ok();
             if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
         })
@@ -349,7 +350,8 @@ fn parse_or_nothing(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses `--metrics-bind-address`. An address without a host means all addresses with TLS, and the loopback address without TLS.
+/// Parses `--metrics-bind-address`. An address without a host means all addresses if TLS is used, and otherwise the loopback
+/// address.
 fn metrics_address(text: &str, tls: bool) -> Result<Option<SocketAddr>, FlagError> {
     if text == "0" {
         return Ok(None);

@@ -1,6 +1,6 @@
 //! Rotation of a log file: a full file is renamed, and old files are compressed and removed.
 //!
-//! File names, limits and the order of steps are those of lumberjack, which etcd uses. `server.log` is renamed to
+//! File names, limits and the order of steps are those of the Go library lumberjack, which etcd uses. `server.log` is renamed to
 //! `server-2006-01-02T15-04-05.000.log`, which is then compressed to `….log.gz`. Rotation never splits or loses a line: if no new
 //! file can be created, logging continues in the old file. A separate thread compresses and removes old files, because that takes
 //! seconds. This thread never touches the current file.
@@ -91,7 +91,7 @@ pub struct RotatingFile {
     rotation: Rotation,
     file: File,
     size: u64,
-    /// Wakes the thread that compresses and removes old files. `None` if neither is configured.
+    /// Wakes the thread that compresses and removes old files. `None` if neither compression nor removal is configured.
     tidy: Option<SyncSender<()>>,
 }
 
@@ -196,7 +196,7 @@ impl<'a> Names<'a> {
         self.dir.join(format!("{}-{stamp}{}", self.stem, self.extension))
     }
 
-    /// The first unused backup name from the time `at` on, so that no rotated file replaces another.
+    /// A name for a rotated file, with the time `at` or the first later time that is unused. So no rotated file replaces another.
     fn free_backup(&self, mut at: OffsetDateTime) -> PathBuf {
         loop {
             let path = self.backup(at);

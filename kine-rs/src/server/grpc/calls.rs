@@ -22,7 +22,8 @@ const CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version")
 /// sets it on its watches.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// A session that takes over an upgraded connection, such as a WebSocket. Its argument completes when the server stops.
+/// A session that takes over an upgraded connection, such as a WebSocket. Its argument is a future that completes when the server
+/// stops.
 type Session = Box<dyn FnOnce(BoxFuture<'static, ()>) -> BoxFuture<'static, ()> + Send>;
 
 /// A function that answers a call after the call was counted.

@@ -1,7 +1,7 @@
 //! Decompresses the messages of requests.
 //!
-//! `measured` passes messages through here as they arrive, so the services see only plain messages. As in etcd, gzip is the only
-//! encoding.
+//! The module `measured` passes messages through this module as they arrive, so the services see only plain messages. As in etcd,
+//! gzip is the only encoding.
 
 use super::length::{HEADER_BYTES, check_length};
 use ::http::{HeaderMap, header::HeaderName};

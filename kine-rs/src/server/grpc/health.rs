@@ -21,7 +21,7 @@ struct HealthListResponse {
     statuses: HashMap<String, HealthCheckResponse>,
 }
 
-/// The message that answers `List`, with its header. tonic's service doesn't have this method.
+/// The encoded message that answers `List`, with its gRPC header. tonic's health service does not have this method.
 pub fn list() -> Bytes {
     let status = HealthCheckResponse { status: ServingStatus::Serving as i32 };
     let list = HealthListResponse { statuses: HashMap::from([(String::new(), status)]) };

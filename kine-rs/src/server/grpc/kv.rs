@@ -1,7 +1,7 @@
 //! The gRPC service `etcdserverpb.KV`. Each call reads one message, and sends a reply followed by the status.
 //!
-//! It is written by hand because these calls are short and many, and tonic's general codec allocates two buffers and four boxes
-//! for each. The error texts are those of the other services. `services` calls this module, and `measured`
+//! The service is written by hand because these calls are short and frequent, and tonic's general codec allocates two buffers and
+//! four boxes for each call. The error texts are the same as in the other services. `services` calls this module, and `measured`
 //! limits the request size.
 
 use super::gzip::ENCODING;
@@ -21,7 +21,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 pub async fn call(api: &Api, request: Request<Received>) -> Result<Encoded, Status> {
-    // Keep the request's memory reserved until it is answered, which can take long.
+    // Keep the request's memory reserved until the request is answered, which can take a long time.
     let held = &mut GrowingReserve::default();
     match request.uri().path().rsplit('/').next() {
         Some("Range") => api.range(receive(request, held).await?).await,
@@ -34,7 +34,7 @@ pub async fn call(api: &Api, request: Request<Received>) -> Result<Encoded, Stat
     }
 }
 
-/// Answers a range on a learner, which serves only serializable reads.
+/// Answers a range request on a learner, which serves only serializable reads.
 pub async fn serializable_range(api: &Api, request: Request<Received>) -> Result<Encoded, Status> {
     let held = &mut GrowingReserve::default();
     let request = receive::<RangeRequest>(request, held).await?;
@@ -78,7 +78,7 @@ fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// The first message of a body, with its header; the rest is read and ignored.
+/// Reads the first message of a body, with its header. The rest of the body is read and ignored.
 pub async fn read_message(headers: &HeaderMap, body: &mut Received) -> Result<Bytes, Status> {
     check_encoding(headers)?;
     let mut body = Pin::new(body);

@@ -44,7 +44,7 @@ enum RequestBody {
     Gateway(Body),
 }
 
-/// The counters and limits for the body of a call to a known method.
+/// The counters and limits for the request body of a call whose method is known.
 struct Counted {
     method: Arc<Method>,
     counts: BodyCounts,
@@ -56,7 +56,7 @@ struct Counted {
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-/// Limits for requests while they are received. Small requests reserve no memory, and may take any time.
+/// Limits for requests while they are being received. Small requests reserve no memory, and have no time limit.
 #[derive(Clone)]
 pub struct Arrivals {
     pub share: Share,
@@ -85,7 +85,8 @@ impl BodyCounts {
         BodyCounts { bytes, messages: MessageCounter::default() }
     }
 
-    /// Counts the bytes of a piece. Returns the number of messages that begin in it, and calls `begun` with the length of each.
+    /// Counts the bytes of a piece. Returns the number of messages that begin in the piece, and calls `begun` with the length of
+    /// each such message.
     fn feed(&mut self, piece: &[u8], begun: impl FnMut(usize)) -> u64 {
         self.bytes.inc_by(piece.len() as u64);
         self.messages.feed(piece, begun)
@@ -117,7 +118,8 @@ impl Counted {
         }
     }
 
-    /// Reserves memory for the only message of a request. If the message is not small, starts the time limit for receiving it.
+    /// Reserves memory for the only message of a request. If the message is large enough to count towards the budget, also starts the
+    /// time limit for receiving it.
     fn cover(&mut self, bytes: usize) -> Result<(), Exhausted> {
         let Counted { method, arrivals, covered, deadline, .. } = self;
         let share = if method.may_wait() { &arrivals.streams } else { &arrivals.share };
@@ -195,7 +197,7 @@ impl Received {
 }
 
 impl Received {
-    /// The next message of a client that compresses them, once all of it has arrived.
+    /// The next message of a client that uses compression, once the whole message has arrived.
     fn next_decompressed(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(compressed) = &mut self.compressed else { return Ok(None) };
         let bytes_max =
@@ -287,7 +289,7 @@ enum Content {
     Success,
     End,
     Pieces(Long),
-    /// Content that ends with an error if the group loses its leader, which the future signals.
+    /// Content that ends with an error if the raft group loses its leader. The future completes when that happens.
     Led(Box<Content>, BoxFuture<'static, ()>),
 }
 
@@ -366,13 +368,13 @@ impl From<Content> for Sent {
 }
 
 impl Sent {
-    /// Ends with etcd's error for a missing leader when `lost` completes.
+    /// Makes the body end with etcd's error for a missing leader when `lost` completes.
     pub fn led(mut self, lost: impl Future<Output = ()> + Send + 'static) -> Sent {
         self.content = Content::Led(Box::new(self.content), Box::pin(lost));
         self
     }
 
-    /// Measures a response until its gRPC status, which comes either in the headers or in the trailers.
+    /// Measures a response until its gRPC status is known. The status comes either in the headers or in the trailers.
     pub fn measured<B: Into<Sent>>(
         response: Response<B>,
         measure: Option<(Call, IntCounter)>,
@@ -392,12 +394,12 @@ impl Sent {
         Sent { admitted, ..self }
     }
 
-    /// Keeps memory of the request until the response is done.
+    /// Keeps the request's memory reserved until the response is done.
     pub fn keeping(self, request: GrowingReserve) -> Self {
         Sent { _request: request, ..self }
     }
 
-    /// Keeps the memory of the response until it is written.
+    /// Keeps the response's memory reserved until the response is written.
     pub fn holding(mut self, held: Option<HeldReply>) -> Self {
         if let (Some(admitted), true) = (&mut self.admitted, held.is_some()) {
             admitted.hold();

@@ -31,7 +31,7 @@ use tower_service::Service;
 
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Sent>, Infallible>> + Send>>;
 
-/// Values that belong to a response until it is sent.
+/// Values that must stay alive until a response is sent.
 #[derive(Default)]
 pub struct Attached {
     /// The call, if it is measured, and the counter for bytes of its answer.
@@ -98,7 +98,7 @@ impl Services {
         Services { client: Arc::new(client), ..Services::new(api) }
     }
 
-    /// Answers a range on a learner.
+    /// Answers a range request on a learner.
     pub fn serializable_range(&self, request: Request<Received>, attached: Attached) -> ResponseFuture {
         let api = self.kv.clone();
         Box::pin(async move { Ok(encoded(kv::serializable_range(&api, request).await, attached)) })
@@ -166,8 +166,8 @@ fn answer(
     Box::pin(async move { Ok(attach(answer.await?, attached)) })
 }
 
-/// Answers a lock or election call, which can last as long as its client likes. The call keeps the names from its request, so the
-/// request's memory stays reserved.
+/// Answers a lock or election call, which can last as long as its client likes. The call keeps the lock's or election's name from
+/// its request, so the request's memory stays reserved.
 fn answer_waiting<S>(mut service: S, request: Request<Received>, attached: Attached) -> ResponseFuture
 where
     S: Service<Request<Received>, Response = Response<Body>, Error = Infallible, Future: Send>
@@ -185,7 +185,7 @@ where
     })
 }
 
-/// A response with the values that belong to it until it is sent.
+/// Attaches to a response the values that must stay alive until the response is sent.
 pub fn attach(mut response: Response<Body>, attached: Attached) -> Response<Sent> {
     let Attached { measure, admitted } = attached;
     let held = response.extensions_mut().remove::<HeldReply>();

@@ -2,7 +2,7 @@
 //!
 //! Each request goes to the same gRPC service that the port serves, so that service's limits, authentication and metrics apply.
 //! The message types come from the protobuf descriptors, and only the paths are listed by hand. Statuses, error bodies and the
-//! format of streams are those of etcd's gateway.
+//! format of streams are the same as in etcd's gateway.
 
 pub mod websocket;
 
@@ -31,7 +31,7 @@ use wire::{Messages, Values, to_json};
 
 /// Factor by which JSON may be larger than its protobuf message, because of base64 and field names.
 const JSON_PER_MESSAGE: usize = 2;
-/// A message up to this size is converted to JSON as a whole, a larger one in pieces.
+/// A message up to this size is converted to JSON as a whole. A larger message is converted in pieces.
 const WHOLE_BYTES_MAX: usize = 64 << 10;
 
 /// Prefix of the HTTP headers that become gRPC metadata of the call.
@@ -77,7 +77,7 @@ pub async fn gateway(calls: &Calls, request: Request<Body>) -> Response<Body> {
     {
         return failed(&status);
     }
-    // Memory that the answer holds stays counted until its JSON is written.
+    // The answer's memory stays reserved in the budget until the JSON is written.
     let held = response.body_mut().take_held();
     let messages = Messages::new(response.into_body(), deadline);
     let mut response = if method.is_server_streaming() {
@@ -110,7 +110,7 @@ fn call(path: &str, headers: &HeaderMap, body: Body) -> Request<Body> {
     }
     for (name, value) in headers {
         let name = name.as_str().strip_prefix(METADATA).filter(|name| !name.starts_with("grpc"));
-        // Skip a header that has only the prefix, and do not overwrite the headers set above.
+        // Skip a header whose name consists only of the prefix, and do not overwrite the headers set above.
         if let Some(Ok(name)) = name.map(HeaderName::try_from) {
             request.headers_mut().entry(name).or_insert_with(|| value.clone());
         }
@@ -131,7 +131,7 @@ async fn single(mut messages: Messages, output: MessageDescriptor) -> Response<B
         Ok(message) => message,
         Err(status) => return failed(&status),
     };
-    // The status of the call comes after its answer.
+    // Read on, because the status of the call comes after its answer.
     match messages.begin().await {
         None => answered(Body::new(Full::new(to_json(&output, message).into()))),
         Some(Err(status)) => failed(&status),
@@ -139,7 +139,8 @@ async fn single(mut messages: Messages, output: MessageDescriptor) -> Response<B
     }
 }
 
-/// Sends a line of JSON for each message. Waits for the first message, because an error before it fails the whole request.
+/// Sends a line of JSON for each message. Waits for the first message before it responds, because an error before that message
+/// fails the whole request.
 async fn stream(mut messages: Messages, output: MessageDescriptor) -> Response<Body> {
     let first = match messages.begin().await {
         Some(Err(status)) => {

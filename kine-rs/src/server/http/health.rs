@@ -1,7 +1,7 @@
 //! `/health`, `/livez` and `/readyz`: reports whether this member can serve, in etcd's format.
 //!
 //! A linearizable read needs a leader that a majority of the members has confirmed, and a writer that is not stuck. A
-//! serializable one needs only the published state, which is always there. A process is ready only while its writes commit.
+//! serializable read needs only the published state, which is always there. A process is ready only while its writes commit.
 
 use super::{answer, text};
 use crate::about::REQUEST_TIMEOUT;
@@ -43,7 +43,7 @@ impl Check {
             }
             Check::LinearizableRead => read_newest(api).await,
             Check::NonLearner if api.store.is_learner() => Err("not supported for learner".to_owned()),
-            // The published state is in memory.
+            // These checks always pass. The published state is in memory, so it can always be read.
             Check::DataCorruption | Check::SerializableRead | Check::NonLearner => Ok(()),
         }
     }
@@ -141,7 +141,7 @@ async fn read_newest(api: &Api) -> Result<(), String> {
     tokio::time::timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|_| Err(TIMEOUT.to_owned()))
 }
 
-/// The values of one name in a query.
+/// The values of the parameter `name` in a URL's query.
 fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     query
         .split('&')

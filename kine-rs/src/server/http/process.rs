@@ -10,7 +10,7 @@ pub struct Process {
     pub resident_bytes: u64,
     pub open_fds: Option<u64>,
     pub max_fds: Option<u64>,
-    /// `u64::MAX`: no limit, as Prometheus' own clients have it.
+    /// `u64::MAX` means no limit, as in Prometheus' own client libraries.
     pub virtual_bytes_max: Option<u64>,
     /// Bytes received and sent by the whole network namespace.
     pub network_bytes: Option<(u64, u64)>,

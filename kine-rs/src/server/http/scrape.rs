@@ -1,6 +1,6 @@
 //! The text of `/metrics`: counters, and gauges of the state and the process.
 //!
-//! Gauges are computed for each request, in a registry of its own.
+//! The gauges are computed again for each request, in a new registry.
 
 use super::process::Process;
 use crate::about::{Feature, NOT_GO, minor_release};
@@ -69,7 +69,11 @@ impl Now {
         }
         self.gauge("etcd_debugging_mvcc_keys_total", "Keys that exist", keys as f64);
         self.gauge("etcd_debugging_mvcc_current_revision", "Newest revision", view.revision as f64);
-        self.gauge("etcd_debugging_mvcc_compact_revision", "Last compacted revision", view.compact_revision as f64);
+        self.gauge(
+            "etcd_debugging_mvcc_compact_revision",
+            "Last compacted revision",
+            view.compact_revision as f64,
+        );
         self.gauge("etcd_debugging_auth_revision", "Revision of the accounts", view.auth.revision as f64);
         let watches = store.hub().counts().await;
         self.gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams", watches.streams as f64);
@@ -105,7 +109,7 @@ impl Now {
         }
     }
 
-    /// Metrics that are always zero here: reads are confirmed or fail, and there is no v2 store.
+    /// Metrics that are always zero here, because a read is either confirmed or fails, and because there is no v2 store.
     fn of_all(&self) {
         for (name, help) in [
             (
@@ -129,10 +133,22 @@ impl Now {
         let Some(process) = Process::read() else { return };
         self.counter("process_cpu_seconds_total", "CPU time used", process.cpu_seconds);
         if let Some((received, sent)) = process.network_bytes {
-            self.counter("process_network_receive_bytes_total", "Bytes received, including IP headers", received as f64);
-            self.counter("process_network_transmit_bytes_total", "Bytes sent, including IP headers", sent as f64);
+            self.counter(
+                "process_network_receive_bytes_total",
+                "Bytes received, including IP headers",
+                received as f64,
+            );
+            self.counter(
+                "process_network_transmit_bytes_total",
+                "Bytes sent, including IP headers",
+                sent as f64,
+            );
         }
-        self.gauge("process_start_time_seconds", "Start time of the process, in seconds since 1970", process.start_time_seconds);
+        self.gauge(
+            "process_start_time_seconds",
+            "Start time of the process, in seconds since 1970",
+            process.start_time_seconds,
+        );
         self.gauge("process_virtual_memory_bytes", "Virtual memory", process.virtual_bytes as f64);
         self.gauge("process_resident_memory_bytes", "Resident memory", process.resident_bytes as f64);
         let optional = [
@@ -140,7 +156,11 @@ impl Now {
             ("os_fd_used", "Open file descriptors", process.open_fds),
             ("process_max_fds", "Maximum number of open file descriptors", process.max_fds),
             ("os_fd_limit", "Maximum number of open file descriptors", process.max_fds),
-            ("process_virtual_memory_max_bytes", "Maximum amount of virtual memory", process.virtual_bytes_max),
+            (
+                "process_virtual_memory_max_bytes",
+                "Maximum amount of virtual memory",
+                process.virtual_bytes_max,
+            ),
         ];
         for (name, help, value) in optional {
             if let Some(value) = value {

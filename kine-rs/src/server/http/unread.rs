@@ -14,10 +14,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// A client that sends nothing for this long is assumed to wait for the answer, for example before it continues a request stream.
+/// A client that sends nothing for this long is assumed to be waiting for the answer, for example before it sends the next request
+/// of a stream.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// The body for the handler. It goes to `Unread` when the handler drops it.
+/// The request body that the handler gets. When the handler drops it, the body is passed back to `Unread`.
 pub struct LentBody {
     body: Option<Incoming>,
     back: Option<oneshot::Sender<Incoming>>,
@@ -70,7 +71,7 @@ impl Body for LentBody {
 impl Drop for LentBody {
     fn drop(&mut self) {
         if let (Some(body), Some(back)) = (self.body.take(), self.back.take()) {
-            // The send fails after the answer was sent, when nobody needs the body any more.
+            // This fails if the answer was already sent. Nobody needs the body then.
             back.send(body).ok();
         }
     }

@@ -15,9 +15,9 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const MASK: u8 = b'-';
-/// Largest payload that h2 accepts. A longer frame of headers is passed on without waiting for its end.
+/// Largest frame payload that h2 accepts. A longer HEADERS frame is passed on without waiting for its end.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
-/// Flags of a HEADERS frame, each with the bytes that it puts before the headers.
+/// Flags of a HEADERS frame, each with the number of bytes that the flag adds before the header block.
 const PREFIXES: [(u8, usize); 2] = [(0x08, 1), (0x20, 5)];
 
 /// True if the authority is the mask that has replaced an invalid authority.
@@ -36,7 +36,7 @@ pub struct AnyAuthority<S> {
 struct Scan {
     /// Bytes that were read and not passed on: at most one read and one frame.
     held: BytesMut,
-    /// Bytes that may be passed on before the next frame begins. Some may not have arrived yet.
+    /// Number of bytes that may be passed on before the next frame begins. Some of these bytes may not have arrived yet.
     cleared: usize,
     /// Bytes of HTTP/2's preface that were seen.
     preface: usize,
@@ -63,7 +63,8 @@ impl Scan {
         taken
     }
 
-    /// Looks at the preface or the frame that `held` begins with, and returns its length; `None`: too little of it has arrived.
+    /// Examines the preface or the frame at the start of `held`, and returns its length. Returns `None` if too little of it has
+    /// arrived.
     fn clear(&mut self) -> Option<usize> {
         if self.preface < PREFACE.len() {
             let seen = self.held.len().min(PREFACE.len() - self.preface);
@@ -88,7 +89,7 @@ impl Scan {
     }
 }
 
-/// The payload of a HEADERS frame with its authority masked; `None`: it needs no change, or cannot be changed.
+/// The payload of a HEADERS frame with its authority masked. `None` if the payload needs no change, or cannot be changed.
 fn masked(payload: &[u8], flags: u8) -> Option<Vec<u8>> {
     let prefix: usize = PREFIXES.iter().filter(|(flag, _)| flags & flag != 0).map(|(_, bytes)| bytes).sum();
     let (place, text) = hpack::find_authority(payload.get(prefix..)?)?;
@@ -119,7 +120,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
             }
             let before = buffer.filled().len();
             ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
-            // At the end of the stream, the part of a frame that is held is passed on.
+            // At the end of the stream, pass on the incomplete frame that is still held.
             scan.is_over = buffer.filled().len() == before;
             scan.held.extend_from_slice(&buffer.filled()[before..]);
             buffer.set_filled(before);

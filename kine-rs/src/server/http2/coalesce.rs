@@ -1,14 +1,15 @@
-//! Gathers the frames of a connection, so that one write to the socket sends all that are ready.
+//! Gathers the frames of a connection, so that one write to the socket sends all frames that are ready.
 //!
-//! hyper writes each frame of HTTP/2 by itself. Here frames wait until the connection's turn is over, or until they fill a
-//! buffer: a socket takes one large write much faster than many small ones, and its reader wakes up once. A turn is one poll of
-//! the connection's future (`Turns::give`). Outside of turns, as after an upgrade to another protocol, all writes go through.
+//! A *turn* is one poll of the connection's future (`Turns::give`). hyper writes each frame of HTTP/2 separately. Here frames wait
+//! until the connection's turn is over, or until they fill a buffer. A socket accepts one large write much faster than many small
+//! writes, and its reader wakes up only once. Outside of turns, for example after an upgrade to another protocol, writes are not
+//! buffered.
 //!
-//! The runtime runs a connection right after each task that has given it a reply. So a connection with several requests in
-//! flight waits for one more turn, behind the tasks that are ready: the replies of one commit then leave together.
+//! The runtime polls a connection right after each task that has given the connection a reply. So a connection with several
+//! requests in flight waits for one more turn, behind the tasks that are ready. The replies of one commit are then sent together.
 //!
-//! Bytes that a client does not read stay in the buffer. The budget for replies does not count them, so
-//! `KEPT_BYTES_MAX` bounds them.
+//! Bytes that a client does not read stay in the buffer. The budget for replies does not count these bytes, so
+//! `KEPT_BYTES_MAX` limits them.
 
 use crate::api::reply::PIECE_BYTES;
 use crate::server::requests::Connection;
@@ -20,8 +21,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Most bytes that wait for the end of a turn. A full buffer is written at once. One piece of a long reply fits, with its frame
-/// headers.
+/// Most bytes that wait for the end of a turn. A full buffer is written at once. The buffer has room for one piece of a long
+/// reply, with its frame headers.
 const WAITING_BYTES_MAX: usize = PIECE_BYTES + PIECE_BYTES / 16;
 /// A connection waits one more turn for further replies if it has at least `BUSY_REQUESTS_MIN` requests in flight and has
 /// gathered fewer than `BUSY_BYTES_MAX` bytes. One request is not enough, because kube-apiserver has a watch on each
@@ -40,7 +41,7 @@ thread_local! {
 /// A connection's stream, which buffers the writes of each turn.
 pub struct Gathering<S>(Arc<Mutex<Gathered<S>>>);
 
-/// Gives turns to the connection on a [`Gathering`] stream.
+/// Polls the connection that writes to a [`Gathering`] stream. Each poll is one turn.
 pub struct Turns<S> {
     gathered: Arc<Mutex<Gathered<S>>>,
     connection: Arc<Connection>,
@@ -83,7 +84,7 @@ impl<S: AsyncWrite + Unpin> Turns<S> {
             } else if gathered.failed.is_none()
                 && let Poll::Ready(Err(error)) = gathered.poll_out(context)
             {
-                // Store the error and wake the connection only once, because it may not use its stream again for a while.
+                // Store the error and wake the connection only once, because the connection may not use its stream again for a while.
                 gathered.failed = Some(error);
                 // These bytes can't be sent any more.
                 (gathered.waiting, gathered.written) = (Vec::new(), 0);

@@ -20,7 +20,7 @@ pub struct Head {
     pub stream: u32,
 }
 
-/// The position in a frame at which the bytes seen so far end.
+/// Tracks the position within the current frame, as of the last byte seen.
 #[derive(Debug, Default)]
 pub struct Frames {
     head: [u8; HEAD_BYTES],
@@ -29,7 +29,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Calls `each` with every frame header that these bytes complete.
+    /// Calls `each` with every frame header whose last byte is among these bytes.
     pub fn feed(&mut self, mut bytes: &[u8], mut each: impl FnMut(Head)) {
         loop {
             let skipped = self.payload_left.min(bytes.len());

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 /// Index of the name `:authority` in the static table.
 const AUTHORITY: usize = 1;
-/// Visible ASCII characters by the length of their Huffman code, from 5 bits on. Codes are canonical: they
-/// count up in this order.
+/// Visible ASCII characters, grouped by the length of their Huffman code, from 5 bits on. The code is canonical, so the
+/// characters have consecutive codes in this order.
 const BY_CODE_LENGTH: [&[u8]; 11] = [
     b"012aceiost",
     b" %-./3456789=A_bdfghlmnpru",
@@ -21,17 +21,17 @@ const BY_CODE_LENGTH: [&[u8]; 11] = [
 ];
 const CODE_BITS_MIN: usize = 5;
 
-/// Finds the literal `:authority` in a header block, and returns the byte range of its encoding and its text. Returns `None` if
-/// the block has no such header that can be decoded.
+/// Finds the literal `:authority` in a header block. Returns the byte range of the encoded value, and the decoded text. Returns
+/// `None` if the block has no such header, or if the header cannot be decoded.
 pub fn find_authority(block: &[u8]) -> Option<(Range<usize>, Vec<u8>)> {
     let mut reader = Reader { block, at: 0 };
     loop {
         let (index_bits, has_value) = match *block.get(reader.at)? {
-            // A header from the table.
+            // An indexed header, which is taken from the table.
             0x80.. => (7, false),
-            // A header that enters the table.
+            // A literal header that is added to the dynamic table.
             0x40..0x80 => (6, true),
-            // A new size of the table.
+            // A new size of the dynamic table.
             0x20..0x40 => (5, false),
             ..0x20 => (4, true),
         };
@@ -47,7 +47,7 @@ pub fn find_authority(block: &[u8]) -> Option<(Range<usize>, Vec<u8>)> {
     }
 }
 
-/// Encodes a string without Huffman's code.
+/// Encodes a string without Huffman coding.
 pub fn literal(text: &[u8]) -> Vec<u8> {
     let mut encoded = vec![text.len().min(0x7f) as u8];
     if let Some(rest) = text.len().checked_sub(0x7f) {
@@ -68,7 +68,7 @@ struct Encoded<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// An integer that begins in the low `bits` of a byte. If they are all set, the rest follows as in protobuf.
+    /// Reads an integer that begins in the low `bits` of a byte. If all those bits are set, the rest follows as a protobuf varint.
     fn integer(&mut self, bits: u32) -> Option<usize> {
         let all = (1 << bits) - 1;
         let first = usize::from(*self.block.get(self.at)?) & all;

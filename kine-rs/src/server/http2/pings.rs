@@ -22,7 +22,7 @@ use tokio::time::Sleep;
 
 /// Strikes that are tolerated. One more ends the connection.
 const STRIKES_MAX: u32 = 2;
-/// The least time between two pings while no request is under way: gRPC's default.
+/// The shortest allowed time between two pings while no request is in flight. This is gRPC's default.
 const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(2 * 60 * 60);
 /// Time for a client to read the GOAWAY.
 const FAREWELL: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ const REASON: &[u8] = b"too_many_pings";
 pub struct Policed<S> {
     stream: S,
     connection: Arc<Connection>,
-    /// The least time between two pings while requests are under way.
+    /// The shortest allowed time between two pings while requests are in flight.
     interval_min: Duration,
     protocol: Protocol,
 }
@@ -56,7 +56,7 @@ struct Counting {
     answered: bool,
     last_ping: Option<Instant>,
     strikes: u32,
-    /// The newest stream of the client.
+    /// The id of the client's newest stream.
     last_stream: u32,
 }
 
@@ -68,7 +68,7 @@ struct Leaving {
 }
 
 impl<S> Policed<S> {
-    /// Without an interval nothing is counted.
+    /// If `interval_min` is `None`, pings are not counted.
     pub fn new(stream: S, connection: Arc<Connection>, interval_min: Option<Duration>) -> Self {
         let protocol = if interval_min.is_some() { Protocol::Unknown(0) } else { Protocol::Uncounted };
         Policed { stream, connection, interval_min: interval_min.unwrap_or_default(), protocol }
@@ -114,7 +114,7 @@ impl<S> Policed<S> {
         }
     }
 
-    /// Starts to end the connection. A client that reads so slowly that a frame is half sent gets no GOAWAY.
+    /// Starts to end the connection. If a frame is only half sent because the client reads slowly, the client gets no GOAWAY.
     fn dismiss(&mut self) -> io::Result<()> {
         tracing::debug!("closing a connection: too many pings");
         let Protocol::Http2(Counting { sent, last_stream, .. }) = &self.protocol else {

@@ -1,4 +1,4 @@
-//! Clients that do not read: a reply that holds memory and makes no progress for too long is ended.
+//! Handles clients that do not read: a reply is ended if it has reserved memory and makes no progress for too long.
 //!
 //! A client can stop reading in two places. If it stops on one stream of an HTTP/2 connection, that stream is reset (`Tasks`). If
 //! it stops on its socket, which blocks all streams, the connection is closed (`Draining`). Both checks apply only to replies
@@ -17,17 +17,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
 tokio::task_local! {
-    /// The reply that the task being polled has begun to send.
+    /// The reply that the current task has begun to send.
     static SENDING: Cell<Option<HeldReply>>;
 }
 
-/// Tells the task that polls the current response that this response holds memory.
+/// Tells the current request's task that its response has reserved memory.
 pub fn begin(held: &HeldReply) {
-    // There is no such task for the gateway's HTTP/1 requests. For those, only the socket is checked.
+    // The gateway's HTTP/1 requests do not run in a task of `Tasks`. For these requests, only the socket is checked.
     SENDING.try_with(|sending| sending.set(Some(held.clone()))).ok();
 }
 
-/// Runs the task of each HTTP/2 request, and drops it when its reply stalls: that resets the stream.
+/// Runs the task of each HTTP/2 request. If the reply stalls, drops the task, which resets the stream.
 #[derive(Clone, Copy)]
 pub struct Tasks {
     pub stall_max: Duration,
@@ -95,8 +95,8 @@ pub struct Draining<S> {
     stall_max: Duration,
     /// The time since which a write has been blocked.
     since: Option<Instant>,
-    /// True if a reply has held memory while the write was blocked. Its stream may have been reset since, but a part of the reply
-    /// still waits to be written.
+    /// True if a reply has held reserved memory while the write was blocked. That reply's HTTP/2 stream may have been reset since,
+    /// but a part of the reply still waits to be written.
     has_held: bool,
     look: Option<Pin<Box<Sleep>>>,
 }

@@ -1,8 +1,8 @@
-//! Accepting connections: each listener has a loop, all of them share the slots for connections.
+//! Accepting connections. Each listener has its own loop, and all loops share one limit on connections (`slots`).
 //!
-//! While all slots are taken, a new connection is closed at once, so its client notices. Connections that have been idle since
-//! the previous shortage are then asked to close. So a client that only opens connections cannot keep others out for long. After
-//! an error of the listener itself, the loop pauses instead of spinning.
+//! While all slots are taken, a new connection is closed at once, so that its client notices. Connections that have been idle since
+//! the slots last ran out are then asked to close. So a client that only opens connections cannot keep other clients out for long.
+//! After an error of the listener itself, the loop pauses instead of spinning.
 
 use super::bind::Bound;
 use super::connection::{Accepted, ConnectionServer, is_true};

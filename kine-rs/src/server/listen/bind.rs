@@ -34,7 +34,7 @@ pub enum Bound {
     Members(Mutex<mpsc::Receiver<raftstore::Socket>>),
 }
 
-/// Binds the listeners; two that differ only in TLS become one that accepts both.
+/// Binds the listeners. Two listeners that differ only in TLS become one listener that accepts connections with and without TLS.
 pub fn bind_all(mut wanted: Vec<Listener>, reuse_port: bool) -> Result<Vec<BoundListener>, StartError> {
     let mut listeners = Vec::new();
     while !wanted.is_empty() {

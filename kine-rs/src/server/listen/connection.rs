@@ -26,16 +26,16 @@ use tokio::sync::watch;
 const UNIX_CLIENT: &str = "@";
 /// Time for a TLS handshake, or for the first byte that shows the protocol.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for an idle connection to end when it is closed to make room.
+/// Time that an idle connection gets to shut down when it is closed to make room for a new connection.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// HTTP/2 flow-control windows, which bound the bytes that the server buffers before it reads them. The connection's window is
-/// much larger because h2 closes a connection that has too many small frames waiting, as in a burst of lease renewals. Its budget
-/// for such frames is half of the window, and each frame counts as up to 256 bytes.
+/// much larger than a stream's window, because h2 closes a connection that has too many small frames waiting, as in a burst of
+/// lease renewals. h2's budget for such frames is half of the connection's window, and each frame counts as up to 256 bytes.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 3 << 20;
 /// Most streams that a client may reset before hyper has accepted them, and most streams that may be reset for the client's
-/// errors. With more, the connection ends ("rapid reset", CVE-2023-44487 and related attacks). A burst of cancelled requests
-/// has far fewer.
+/// errors. Above this limit the connection is closed ("rapid reset", CVE-2023-44487 and related attacks). A normal burst of
+/// cancelled requests resets far fewer streams.
 const RESETS_PENDING_MAX: usize = 1024;
 const RESETS_FOR_ERRORS_MAX: usize = 1024;
 /// Largest decoded size of one request's headers. This also bounds the number of CONTINUATION frames.
@@ -119,14 +119,14 @@ impl ConnectionServer {
         }
     }
 
-    /// The least time between two pings of a client; `None`: they are not counted.
+    /// The shortest allowed time between two pings of a client. `None` if pings are not counted.
     fn ping_interval_min(&self, secure: bool) -> Option<Duration> {
         let beside_http = secure && self.router.serves_everything();
         let counted = self.options.pings_counted_beside_http || !beside_http;
         self.options.client_ping_interval_min.filter(|_| counted)
     }
 
-    /// Serves a connection until it ends; after `closed`, until its requests are done.
+    /// Serves a connection until it ends. Once `closed` is true, serves it only until its requests are done.
     async fn serve<S>(mut self, stream: S, client: Client)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -169,7 +169,7 @@ impl ConnectionServer {
                 () = self.slots.wanted.notified() => {
                     if requests.is_idle() {
                         connection.as_mut().graceful_shutdown();
-                        // A client that does not answer is not waited for.
+                        // Limit the wait, because the client may not answer.
                         let goodbye = turns.give(connection);
                         break tokio::time::timeout(GOODBYE_TIMEOUT, goodbye).await.unwrap_or(Ok(()));
                     }

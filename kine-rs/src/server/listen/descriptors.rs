@@ -1,12 +1,12 @@
 //! Open files: how many this process may have, and how many of them may be connections.
 //!
-//! By default, Linux lets a process open 1,024 files. A process that has used them all cannot open its database either, so
-//! connections get only what remains after a reserve. Called once, before the first listener is bound.
+//! By default, Linux lets a process open 1,024 files. A process that has reached this limit cannot open its database either. So
+//! some files are reserved, and connections get only the rest. This module is called once, before the first listener is bound.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files kept for everything else: the database, certificates, logs, and the processes that `k0s` supervises. Connections
-/// between members are counted separately.
+/// Open files that are reserved for uses other than connections: the database, certificates, logs, and the processes that `k0s`
+/// supervises. Connections between members are counted separately.
 const RESERVED_FILES: usize = 256;
 
 /// Raises the soft limit of open files to fit `connections_max` client connections and `member_files` connections between

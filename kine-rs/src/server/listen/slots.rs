@@ -1,4 +1,5 @@
-//! The limit on client connections. `accept` takes a slot for each, and `connection` ends an idle one when slots are wanted.
+//! The limit on client connections. `accept` takes a slot for each connection, and `connection` closes an idle connection when the
+//! slots have run out.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

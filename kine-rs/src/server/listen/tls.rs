@@ -67,14 +67,17 @@ impl Acceptor {
         TlsAcceptor::from(self.config()).accept(stream).await
     }
 
-    /// Returns the configuration, reloaded if the files have changed. If the new files are unusable, the previous one is kept.
+    /// Returns the configuration, reloaded if the files have changed. If the new files are unusable, the previous configuration is
+    /// kept.
     fn config(&self) -> Arc<ServerConfig> {
         let mut current = self.current.lock().expect("no holder of the TLS configuration panics");
         let stamp = stamp(&self.options);
         if stamp != current.stamp {
             match load(&self.options) {
                 Ok(config) => *current = Loaded { config, stamp },
-                Err(error) => tracing::warn!(%error, "cannot reload the TLS files; keeping the previous certificates"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot reload the TLS files; keeping the previous certificates")
+                }
             }
         }
         current.config.clone()

@@ -1,9 +1,9 @@
 //! Compares the data of a raft group's members. Each follower hashes its rows periodically, and compares the result with the
 //! leader's hash of the same revision. This reads every row, so a comparison also finds rows that have become unreadable.
 //!
-//! If the hashes differ, all voters are asked for theirs. A member that a majority contradicts serves no reads until it has a
-//! copy of the others' data. Without a majority, the correct data is unknown, and the alarm CORRUPT blocks changes until an
-//! operator clears it.
+//! If the hashes differ, all voters are asked for their hashes. If a member's hash differs from the majority's hash, that member
+//! serves no reads until it has a copy of the majority's data. Without a majority, the correct data is unknown, and the alarm
+//! CORRUPT blocks changes until an operator clears it.
 
 use super::leader;
 use crate::store::hashed::Hashed;
@@ -19,17 +19,19 @@ use tokio::time::{sleep, timeout};
 const BYTES_PER_INTERVAL: u64 = 64 << 20;
 /// Time for a member to catch up and to hash `BYTES_PER_INTERVAL` bytes.
 const HASHED_WITHIN: Duration = Duration::from_secs(20);
-/// Attempts to find a majority. A member may be starting, or a compaction may come in between.
+/// Most attempts to find a majority with the same hash. An attempt can fail because a member is starting, or because a compaction
+/// happens meanwhile.
 const POLLS_MAX: usize = 3;
 const POLL_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// Requests to another member. `HASH` is followed by a revision, and asks for the hash of that revision. `EXAMINE` asks the
-/// leader to compare itself with the voters. No protobuf message begins with a zero byte, so earlier releases leave both
-/// unanswered.
+/// leader to compare its data with the voters' data. No protobuf message begins with a zero byte, so earlier releases leave both
+/// requests unanswered.
 const HASH: &[u8] = b"\0hash";
 const EXAMINE: &[u8] = b"\0examine";
 
-/// Compares this member with the leader until the store stops. `interval` applies to a small store, and grows with the size.
+/// Compares this member's data with the leader's data periodically, until the store stops. `interval` is the pause for a small
+/// store. The pause grows with the size of the store.
 pub async fn run(store: Store, group: Handle, interval: Duration) {
     loop {
         sleep(scaled(interval, &store)).await;
@@ -96,7 +98,7 @@ async fn examine(store: &Store, group: &Handle) -> bool {
     false
 }
 
-/// This member's hash, the hash of a majority, and the voters of that majority.
+/// Asks the voters for their hashes. Returns this member's hash, the hash that a majority has, and the voters of that majority.
 async fn poll(store: &Store, group: &Handle) -> Option<(Hashed, Hashed, Vec<u64>)> {
     let (here, members) = (own_hash(store, None).await?, group.membership());
     let ask = |id| async move {

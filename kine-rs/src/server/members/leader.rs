@@ -1,4 +1,4 @@
-//! Requests that a member makes of the leader for itself: to be listed with its name and addresses, and to compare its data.
+//! Requests that a member sends to the leader on its own behalf: to list the member's name and addresses, and to compare data.
 
 use crate::about::About;
 use crate::apply::Command;
@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Pause between two checks whether the member list has this member's name and client URLs.
 const PUBLISH_AFTER: Duration = Duration::from_millis(20);
 
-/// This member's entry in the list of members, as the group should have it. `None`: the store is not replicated.
+/// This member's entry in the member list, as the group should have it. `None` if the store is not replicated.
 pub fn here(store: &Store, about: &About) -> Option<Member> {
     let (id, level) = (store.group()?.member_id(), store.level());
     let (name, client_urls) = (about.member_name.clone(), about.client_urls.clone());

@@ -1,5 +1,6 @@
-//! Compatibility with followers of the first release, which forward the gRPC calls of their clients. Each call goes through the
-//! services as if the client had made it here. `store::forward::legacy` has the messages, and says when to delete both.
+//! Compatibility with followers that run our first release, which forward the gRPC calls of their clients. Each call goes
+//! through the services as if the client had made it here. `store::forward::legacy` defines the messages, and says when to
+//! delete both modules.
 
 use crate::api::Api;
 use crate::api::caller::{CertificateName, IdentifiedUser};
@@ -101,7 +102,7 @@ async fn serve_member(store: &Store, call: Call) -> Result<Bytes, Status> {
         HASH => LeaderRequest::Hash,
         path => return Err(Status::unimplemented(format!("unknown path {path}"))),
     };
-    // These calls have no id, and `ask_leader` uses none.
+    // These calls have no request id, and `ask_leader` does not use one.
     Ok(match store.ask_leader(request).await? {
         LeaderAnswer::Progress(progress) => progress.encode_to_vec().into(),
         LeaderAnswer::Hash(hashed) => hashed.unwrap_or_default().encode_to_vec().into(),

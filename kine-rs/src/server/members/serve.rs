@@ -22,7 +22,7 @@ pub async fn run(api: Api, mut requests: mpsc::Receiver<PeerRequest>) {
     while let Some(PeerRequest { body, answer }) = requests.recv().await {
         while tasks.try_join_next().is_some() {}
         if body.is_empty() {
-            // An empty request is the raft log's check that the serving threads still respond.
+            // The raft log sends an empty request to check that the serving threads still respond.
             answer(body);
             continue;
         }
@@ -50,7 +50,7 @@ async fn serve(api: &Api, body: Bytes) -> Option<Bytes> {
         Err(error) => (Err(error), None),
     };
     let encoded = wire::encode_answer(outcome, api.store.view().index);
-    // The memory of a large answer counts until the connection has sent it.
+    // The memory of a large answer stays reserved until the connection has sent the answer.
     Some(match held {
         Some(held) => HeldReply::from(held).lend(encoded),
         None => encoded,

@@ -148,7 +148,7 @@ async fn a_new_kind_of_record_waits_until_every_member_knows_it() {
     assert!(matches!(order(&running, checkpoint).await, Err(ApplyError::OldMember)), "it can come back");
     running.push(Running::start(dir.path(), &members, 2, LEVEL).await);
     until("the upgraded member tells what it knows", || levels(&running) == [LEVEL; 3]).await;
-    // The leader's driver learns of the change after the other members can see it.
+    // Retry, because the leader's driver learns of the member's upgrade only after the other members can see it.
     let accepted = async {
         while let Err(error) = order(&running, checkpoint).await {
             assert!(matches!(error, ApplyError::OldMember), "{error}");
@@ -165,7 +165,8 @@ async fn a_new_kind_of_record_waits_until_every_member_knows_it() {
     }
 }
 
-/// A login is renewed only where the client uses it, so the other members forget it. Writes still work.
+/// A login is renewed only on the member that the client uses, so the other members forget the login. Checks that writes still
+/// work.
 async fn use_forgotten_login(members: &[Running]) {
     let name = || "root".to_owned();
     for change in [
@@ -204,8 +205,8 @@ async fn use_forgotten_login(members: &[Running]) {
     put(&login.token).await.unwrap();
 }
 
-/// The leader's services as a repeated request sees them. The forwarding member does not know whether an
-/// earlier leader acted on it.
+/// The leader's services, set up to serve a request that is sent for the second time. The forwarding member does not know
+/// whether an earlier leader has executed the request.
 fn repeated(leader: &Running) -> Api {
     let request = RequestId { member: 1, number: 1 };
     let forwarded = Forwarded { request, since: 0, is_repeated: true, wants_small_reply: false };
@@ -227,7 +228,7 @@ async fn change_twice(members: &[Running]) {
     leader.api.member_remove(removal()).await.unwrap();
     leader.api.member_remove(removal()).await.unwrap_err();
     assert_eq!(repeated(leader).member_remove(removal()).await.unwrap().into_inner().members.len(), 3);
-    // A repeated promotion of a voter succeeds, because the first copy may have promoted it.
+    // A repeated request to promote a voter succeeds, because the first attempt may have been what made the member a voter.
     let promotion = MemberPromoteRequest { id: leader.store.identity().member_id };
     repeated(leader).member_promote(Request::new(promotion)).await.unwrap();
 }
@@ -236,7 +237,7 @@ fn put() -> Command {
     Command::Put(PutRequest { key: "k".into(), ..PutRequest::default() })
 }
 
-/// Blocks the thread that wakes it, until the other end of `released` is dropped.
+/// A waker that blocks the thread which calls it, until the other end of `released` is dropped.
 struct Trap {
     entered: mpsc::Sender<()>,
     released: Mutex<mpsc::Receiver<()>>,
@@ -249,7 +250,7 @@ impl Wake for Trap {
     }
 }
 
-/// Blocks the driver of a store, as a disk that hangs does, until the result is dropped.
+/// Blocks the driver of a store, as a hanging disk would, until the returned sender is dropped.
 fn hang_driver(store: &Store) -> mpsc::Sender<()> {
     loop {
         let ((entered, has_entered), (release, released)) = (mpsc::channel(), mpsc::channel());
@@ -295,7 +296,7 @@ async fn requests_leave_a_leader_whose_driver_hangs_and_take_effect_once() {
     }
 }
 
-/// Sends a request in the first release's encoding until a leader accepts it.
+/// Sends a request in the encoding of our first release, and repeats it until a leader accepts it.
 async fn ask_as_first_release(
     store: &Store,
     caller: Caller,

@@ -1,15 +1,16 @@
-//! Replies to requests that other members have sent for their clients, so that a request that is sent again takes effect once.
+//! Stores the replies to requests that other members have forwarded, so that a request takes effect once even if it is sent again.
 //!
 //! A member sends a request again if the leader failed without answering. Every member keeps the newest replies, because any
-//! member can become the leader. It also knows the log index after which it has all replies. For an older request, it cannot
-//! tell whether the request has taken effect.
+//! member can become the leader. A member also knows the log index after which it has all replies. If a request is older than that
+//! index, the member cannot tell whether the request has taken effect.
 
 use crate::apply::{KEPT_REPLY_BYTES_MAX, Reply};
 use crate::batch::{Answered, RequestId};
 use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
 
-/// Limits on the number and the total size of the kept replies. They suffice because a request is repeated within seconds.
+/// Limits on the number and the total size of the kept replies. The limits are enough because a request is sent again within
+/// seconds.
 const ANSWERS_MAX: usize = 64 << 10;
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
@@ -70,7 +71,7 @@ impl Answers {
     pub fn outcome(&self, forwarded: &Forwarded) -> Outcome {
         match self.replies.get(&forwarded.request) {
             Some(reply) => Reply::decoded(reply.clone()).map_or(Outcome::Unknown, Outcome::Answered),
-            // A request is new if it is sent for the first time, or if all replies since its first copy are known.
+            // A request is new if it is sent for the first time, or if this member has all replies since the request was first sent.
             None if !forwarded.is_repeated || forwarded.since >= self.complete_after => Outcome::New,
             None => Outcome::Unknown,
         }

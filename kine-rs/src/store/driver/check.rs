@@ -8,7 +8,7 @@ use crate::invariant::{Broken, ensure};
 use crate::mvcc::Known;
 
 impl Driver {
-    /// Checks the index, then reads all rows to verify that no sweep has removed a row that is still needed.
+    /// Checks the index, then reads all rows to verify that compaction has removed no row that is still needed.
     pub(super) fn check_rows(&self) -> Result<(), Broken> {
         self.machine.state.check()?;
         let state = self.published.load();

@@ -1,12 +1,12 @@
 //! Hashes of the key space before each compaction. For the revision of a compaction, HashKV returns the hash
-//! from before it, as in etcd.
+//! from before that compaction, as in etcd.
 //!
-//! The driver announces each compaction. Once it is durable, a thread reads the rows that were visible before it, which a pin has
-//! protected. Hashes are kept in memory only, as in etcd. After a restart, and for a store that is too large to be read at every
-//! compaction, HashKV hashes the rows that are still stored.
+//! The driver announces each compaction. Once the compaction is durable, a thread reads the rows that were visible before it. A pin
+//! has protected those rows. Hashes are kept in memory only, as in etcd. After a restart, and for a store that is too large to be
+//! read at every compaction, HashKV hashes the rows that are still stored.
 //!
-//! Clients compare the hashes of all members. So the existence of a hash depends only on data that all members share: the keys
-//! and values before the compaction, and the number of compactions since.
+//! Clients compare the hashes of all members. So whether a hash exists depends only on data that all members share: the keys
+//! and values before the compaction, and the number of later compactions.
 
 use crate::backend::interface::{ReadError, RowReader, ScanFrom};
 use crate::backend::kept::{PIECE_BYTES_MAX, PIECE_ROWS_MAX};
@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
-/// Number of compactions whose hashes are kept, as in etcd. The one with the lowest revision is dropped first.
+/// Number of compactions whose hashes are kept, as in etcd. The hash with the lowest revision is dropped first.
 const HASHES_MAX: usize = 10;
 /// Limits above which a store is not hashed at each compaction. Kubernetes compacts every five minutes, and hashing a store of
 /// this size takes a tenth of a second.
@@ -52,24 +52,24 @@ pub fn hash(mut hasher: Hasher, pin: &Pin, reader: &dyn RowReader) -> Result<u32
     Ok(hasher.finish())
 }
 
-/// A compaction that is about to begin: the state before it, with its rows held back.
+/// The state before a compaction that is about to begin, with a pin that protects its rows from removal.
 pub struct Before {
     pub state: State,
     pub pin: Pin,
     pub revision: i64,
 }
 
-/// A compaction, and the hash from before it.
+/// A compaction, and the hash of the state before the compaction.
 #[derive(Clone)]
 pub struct Compacted {
     /// The revision of the previous compaction.
     pub compact_revision: i64,
     pub revision: i64,
-    /// Fails if there is no hash.
+    /// Awaiting this future fails if there is no hash.
     pub hash: Shared<oneshot::Receiver<u32>>,
 }
 
-/// The hashes that are known or will be.
+/// The hashes that are known or are still to be computed.
 #[derive(Clone, Default)]
 pub struct Hashes(Arc<Mutex<Known>>);
 
@@ -149,7 +149,7 @@ impl Hashing {
         }
     }
 
-    /// Waits for the last thread, which has nothing left to do.
+    /// Waits until the previous hashing thread has ended. That thread has nothing left to do.
     fn join(&mut self) {
         if let Some(Err(panic)) = self.thread.take().map(JoinHandle::join) {
             std::panic::resume_unwind(panic);
@@ -175,7 +175,7 @@ fn compute(before: &Before, found: oneshot::Sender<u32>, reader: &dyn RowReader)
 impl Drop for Hashing {
     fn drop(&mut self) {
         self.hashes.lock().waiting.clear();
-        // One hash takes only a moment: see `HASHED_BYTES_MAX`.
+        // This wait is short, because `HASHED_BYTES_MAX` limits the size of a hashed store.
         self.join();
     }
 }

@@ -1,14 +1,16 @@
-//! Writes images of the index from a frozen state while the driver goes on, so that a restart reads few rows.
+//! Writes *images* (copies of the index in a file) from a frozen state while the driver continues, so that a restart reads few
+//! rows.
 //!
-//! An image is taken (a state is frozen), written (it is durable, and nothing refers to it), named (the database refers to it)
-//! and adopted (its file replaces the one before). A crash anywhere in between leaves the named image usable.
+//! An image goes through four stages: it is taken (a state is frozen), written (it is durable, and nothing refers to it), named
+//! (the database refers to it) and adopted (its file replaces the previous image's file). A crash at any stage leaves the named
+//! image usable.
 //!
 //! Invariant: all tombstones after the named image are stored. If no image is named yet, this holds for the image being written.
 //! `covered` returns the location before which tombstones may be removed. So whatever compaction removes, an image and the rows
 //! after it never bring a deleted key back (see `mvcc::State::absorb`).
 //!
-//! Owned by the driver, which shows it every durable state. The backend's `ImageStore` decides where images are kept. Images are
-//! written after a number of rows, not by a clock, so an idle store writes nothing.
+//! The driver owns the indexer, and passes every durable state to it. The backend's `ImageStore` decides where images are kept.
+//! Images are written after a number of rows, not by a clock, so an idle store writes nothing.
 
 use crate::backend::interface::{ImageStore, Images};
 use crate::invariant::enforce;
@@ -22,23 +24,24 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, channel, sync_channel}
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Fewest new rows for which an image is written. A start reads fewer rows within some milliseconds.
+/// Fewest new rows for which an image is written. With fewer new rows, a start needs only some milliseconds to read them.
 const ROWS_MIN: Threshold = Threshold::new(4096, 64);
-/// An image is written once there is one new row for every this many versions in the index. A restart then reads at most a fifth
-/// of the rows, and each row adds four versions' worth of image writes, about a hundred bytes.
+/// An image is written when the number of new rows reaches 1 / `VERSIONS_PER_ROW` of the key versions in the index. A restart
+/// then reads at most a fifth of the rows. Each new row causes four key versions to be written to images, which is about a
+/// hundred bytes.
 const VERSIONS_PER_ROW: u64 = 4;
 /// Time limit for the last image when the store stops. Without this image, the next start reads some more rows.
 const STOP_MAX: Duration = Duration::from_secs(2);
-/// Tasks that can wait for the thread: the adoption of one image, and the write of the next.
+/// Tasks that can wait for the thread: putting one image's file in place, and writing the next image.
 const TASKS_MAX: usize = 2;
 
 pub struct Indexer {
     worker: Worker,
-    /// The first location after the named image.
+    /// The first location after the image that the database refers to.
     named: Option<Location>,
-    /// The first location after the image that is being written or waits to be named.
+    /// The first location after the image that is being written, or that is written but not yet recorded in the database.
     under_way: Option<Location>,
-    /// The first location after the last image that was begun, even if it failed.
+    /// The first location after the last image that was begun, even if writing that image failed.
     begun: Location,
 }
 
@@ -55,7 +58,7 @@ impl Indexer {
         self.named.or(self.under_way).unwrap_or(Location::MAX)
     }
 
-    /// Returns an image that is durable but not yet named in the database. The caller must then call `named` or `refused`.
+    /// Returns an image that is durable but not yet recorded in the database. The caller must then call `named` or `refused`.
     pub fn finished(&mut self) -> Option<ImageId> {
         let written = self.worker.outcome()?;
         if written.is_none() {
@@ -64,13 +67,13 @@ impl Indexer {
         written
     }
 
-    /// Records that the database now names the image that `finished` returned.
+    /// Notes that the database now refers to the image that `finished` returned.
     pub fn named(&mut self) {
         self.named = self.under_way.take();
         self.worker.give(Task::Adopt);
     }
 
-    /// Discards the image that `finished` returned, because the database could not name it.
+    /// Discards the image that `finished` returned, because the image could not be recorded in the database.
     pub fn refused(&mut self) {
         self.under_way = None;
         self.worker.give(Task::Discard);
@@ -148,7 +151,7 @@ impl Worker {
                         Task::Write(state) => {
                             enforce(state.check());
                             let written = store.write(&state, &told);
-                            // Frees the memory of the frozen state before the driver goes on.
+                            // Free the memory of the frozen state before the driver continues.
                             drop(state);
                             let (record, result) = match written {
                                 Ok(record) => (Some(record), Ok(())),

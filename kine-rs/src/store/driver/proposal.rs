@@ -24,7 +24,7 @@ pub struct Proposal {
     pub reply: Option<oneshot::Sender<Outcome>>,
     pub weight: QueuedBytes,
     pub answer: AnswerAt,
-    /// The request of another member that this command comes from.
+    /// Set if the command comes from a request that another member has forwarded.
     pub forwarded: Option<Forwarded>,
 }
 
@@ -32,7 +32,7 @@ pub struct Proposal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnswerAt {
     Commit,
-    /// Once the rows that a compaction made invisible are gone, except those that a client still reads.
+    /// Once the rows that a compaction made invisible are removed, except for rows that a client is still reading.
     Removal,
 }
 
@@ -50,7 +50,7 @@ pub struct QueuedBytes {
 }
 
 impl QueuedBytes {
-    /// Adds a command to those that wait; `None` when they would exceed `bytes_max`.
+    /// Counts a command as waiting. Returns `None` if the waiting commands would then exceed `bytes_max`.
     pub fn add(waiting: &Arc<Waiting>, command: &Command, bytes_max: usize) -> Option<QueuedBytes> {
         let bytes = command.bytes();
         let weight = QueuedBytes { bytes, waiting: waiting.clone() };

@@ -1,9 +1,9 @@
-//! State that the driver shares with other threads: they wake it, wait for it, and read its gauges.
+//! State that the driver shares with other threads. Those threads wake the driver, wait for it, and read its gauges.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::{Notify, watch};
 
-/// Signals from other threads, beside the mailbox.
+/// Signals from other threads to the driver, in addition to the commands in its mailbox.
 pub struct Signals {
     pub(super) wake: Notify,
     stop: AtomicBool,
@@ -11,7 +11,7 @@ pub struct Signals {
     pub(super) leads: AtomicBool,
     /// Number of the last linearizable read that can be answered.
     readable: watch::Sender<u64>,
-    /// Log index of the last batch that another process has appended and this process has published.
+    /// Log index of the last batch of another process that this process has published.
     pub(super) absorbed: watch::Sender<u64>,
 }
 
@@ -28,7 +28,7 @@ impl Default for Signals {
 }
 
 impl Signals {
-    /// Makes the driver look for news of the log, the indexer, the sweep and the pins.
+    /// Wakes the driver, so that it checks the log, the indexer, the removal of compacted rows and the pins for changes.
     pub fn wake(&self) {
         self.wake.notify_one();
     }
@@ -64,7 +64,7 @@ impl Signals {
         self.stop.load(Ordering::Acquire)
     }
 
-    /// Ends the driver after the commands that were sent before.
+    /// Ends the driver after it has handled the commands that were sent before this call.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Release);
         self.wake();

@@ -1,11 +1,11 @@
-//! Removing compacted rows, in small steps between batches.
+//! Removing compacted rows (*garbage*), in small steps between batches. One such removal is a *sweep*.
 //!
 //! A sweep goes through three stages: a thread finds the locations of garbage in a frozen state; the driver removes these rows in
-//! the order in which they are stored; then the index forgets them. The set of garbage follows from the lowest revision that a
-//! reader still holds (`Pins`) and from the image that the next start reads (`Indexer`). A sweep begins when either of these has
-//! advanced.
+//! the order in which they are stored; then their entries are removed from the index. Which rows are garbage depends on the lowest
+//! revision that a reader still holds (`Pins`), and on the image of the index that the next start reads (`Indexer`). A sweep begins
+//! when that revision or that image has advanced.
 //!
-//! Owned by the driver, which calls `step` after each batch.
+//! The driver owns the `Sweep`, and calls `step` after each batch.
 
 use crate::backend::interface::{CommitError, Rows};
 use crate::batch::Location;
@@ -14,24 +14,24 @@ use crate::os::priority;
 use crate::threshold::Threshold;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 
-/// Most locations in one sweep, which take 8 MiB. The next sweep finds the rest.
+/// Most locations in one sweep. These locations take 8 MiB. The next sweep finds the remaining garbage.
 const LOCATIONS_MAX: Threshold = Threshold::new(1 << 20, 100);
 /// Rows removed in one step while the driver is busy, and while it is idle. A command waits for one step at most.
 const ROWS_BUSY: Threshold = Threshold::new(256, 10);
 const ROWS_IDLE: Threshold = Threshold::new(1024, 32);
-/// Entries of the index looked at in a step.
+/// Number of index entries that one step examines.
 const ENTRIES: Threshold = Threshold::new(2048, 32);
 
-/// Rows that clients write between two steps while the driver is busy. This is a little less than a step removes, so a sweep
-/// lasts nearly until the next compaction and delays commands as little as possible.
+/// Number of rows that clients write between two steps while the driver is busy. This is a little less than a step removes, so a
+/// sweep lasts nearly until the next compaction and delays commands as little as possible.
 fn rows_between() -> u64 {
     ROWS_BUSY.get() as u64 * 4 / 5
 }
 
 pub struct Sweep {
     stage: Stage,
-    /// The garbage that all earlier sweeps together have removed. `None` after a start or an incomplete sweep,
-    /// when this is unknown.
+    /// The garbage that all earlier sweeps together have removed. `None` if this is unknown, which is the case after a start or an
+    /// incomplete sweep.
     done: Option<Garbage>,
     /// The value of `next_location` at the last step.
     stepped_at: Location,
@@ -48,7 +48,7 @@ enum Stage {
         rows: Vec<Location>,
         removed: usize,
     },
-    /// Rows below `below` are gone. The index is searched from key `from` on.
+    /// The rows below the location `below` are removed. Their index entries are being removed, from the key `from` on.
     Forgetting {
         garbage: Garbage,
         below: Location,

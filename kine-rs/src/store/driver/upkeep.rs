@@ -1,6 +1,7 @@
-//! The driver's upkeep: removing compacted rows, giving space back, naming images of the index, and trying a full disk again.
+//! The driver's upkeep: removing compacted rows (garbage), releasing free space, recording new images of the index in the
+//! database, and testing whether a full disk has space again.
 //!
-//! It is done in bounded steps between batches, so a command waits for one step at most.
+//! This work is done in bounded steps between batches, so a command waits for one step at most.
 
 use super::indexer::Indexer;
 use super::sweep::{Pace, Progress};
@@ -18,12 +19,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Interval at which a full disk is tried again, besides the writes of clients.
+/// Interval of the test writes to a full disk, which happen in addition to the writes of clients.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// If at least this many rows were written between two compactions, their removal is deferred until the next compaction.
 const LATE_ROWS_MIN: Threshold = Threshold::new(100_000, 500);
-/// The lower limit that applies if the previous interval also had this many rows. The store is then busy and is compacted
-/// regularly, so the next compaction will come.
+/// A lower limit than `LATE_ROWS_MIN`. It applies if the previous interval between compactions also had this many rows. The store
+/// is then busy and is compacted regularly, so the next compaction will come.
 const STEADY_ROWS_MIN: Threshold = Threshold::new(10_000, 50);
 
 impl Driver {
@@ -31,7 +32,7 @@ impl Driver {
     /// which clears by itself. The replicated state has only the alarms that commands have raised.
     pub(super) fn note_space(&mut self, fits: bool) {
         let now = Instant::now();
-        // Writes that are refused meanwhile don't delay the next attempt.
+        // Keep an earlier scheduled time, so that refused writes do not delay the next test of the disk.
         let next = self.work.probe_at.filter(|at| *at > now).unwrap_or(now + PROBE_INTERVAL);
         self.work.probe_at = (!fits).then_some(next);
         if self.gauges.disk_full.swap(!fits, Ordering::Relaxed) == fits {
@@ -55,7 +56,7 @@ impl Driver {
         }
     }
 
-    /// Tries a full disk again, if it is time.
+    /// Tests whether a full disk has space again, if the next test is due.
     fn probe_space(&mut self) {
         if self.work.probe_at.is_some_and(|at| at <= Instant::now()) {
             let fits = self.settle(|storage| storage.probe_space().map(|()| true));
@@ -63,7 +64,7 @@ impl Driver {
         }
     }
 
-    /// Does one step of the work that no client waits for. Returns true if there is more.
+    /// Does one step of the work that no client waits for. Returns true if more work is left.
     pub(super) fn tidy(&mut self, load: Load) -> bool {
         self.probe_space();
         if self.work.probe_at.is_some() && !self.storage.tidies_when_full() {
@@ -112,7 +113,7 @@ impl Driver {
         }
     }
 
-    /// Begins to remove garbage that no reader holds. Returns false if a running hash holds some of it back.
+    /// Begins to remove the garbage that no reader needs. Returns false if a hash that is being computed still needs some garbage.
     fn begin_sweep(&mut self) -> bool {
         if !self.work.sweep.is_idle() {
             return true;
@@ -130,8 +131,8 @@ impl Driver {
         let garbage = Garbage { upto: removable, covered, before: self.removed_before(removable < upto) };
         if self.work.sweep.is_behind(garbage) {
             let signals = self.signals.clone();
-            // Use the machine's state, because until the next batch the published state still lists what the last sweep removed.
-            // Batches in flight add no garbage, because the versions that they supersede end above `upto`.
+            // Use the state machine's state, because until the next batch the published state still lists the rows that the last sweep
+            // removed. Batches in flight add no garbage, because the key versions that they supersede end above `upto`.
             self.work.sweep.begin(garbage, self.machine.state.clone(), move || signals.wake());
         }
         hashed == upto
@@ -139,13 +140,13 @@ impl Driver {
 
     /// The location before which garbage is removed now.
     ///
-    /// Many of the rows written between the last two compactions are still live. Removing only the dead rows now would write the
-    /// pages that both share twice: now, and when the live rows die. So if there are many such rows, they stay until the next
-    /// compaction, when most of them are dead. They are removed at once if a client waits for the removal or for a
-    /// defragmentation, or if the space is needed.
+    /// Many of the rows written between the last two compactions are still live, and share pages with dead rows. Removing only the
+    /// dead rows now would write those pages twice: now, and when the live rows die. So if that interval has many rows, its dead
+    /// rows stay until the next compaction, when most of its rows are dead. They are removed at once if a client waits for the
+    /// removal or for a defragmentation, or if the space is needed.
     ///
-    /// While a reader or a hash holds back the last compaction (`is_held`), the rows of the previous interval also stay, because
-    /// many of them are still visible.
+    /// While a reader or a hash still needs the rows of the last compaction (`is_held`), the rows of the previous interval also stay,
+    /// because many of them are still visible.
     fn removed_before(&self, is_held: bool) -> Location {
         let [oldest, earlier, last] = self.work.compactions;
         let (rows, rows_before) = (last.saturating_sub(earlier), earlier.saturating_sub(oldest));
@@ -165,8 +166,8 @@ impl Driver {
         enforce_in_tests(|| self.check_rows());
         self.work.has_space = true;
         if self.work.in_flight.is_empty() {
-            // Publish the same state without the garbage in its index. Keep the published log index and term, which the machine
-            // does not track. Other members continue from that index when they get this state.
+            // Publish the same state without the garbage in its index. Keep the published log index and term, which the state machine
+            // does not track. Other members continue from that log index when they get this state.
             let (mut state, published) = (self.machine.state.clone(), self.published.load_full());
             (state.index, state.term) = (published.index, published.term);
             self.published.store(Arc::new(state));

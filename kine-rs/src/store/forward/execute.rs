@@ -1,4 +1,4 @@
-//! Serves a request on the member that leads, for a client of its own or of another member. A store without a
+//! Serves a request on the leader, for the leader's own client or for a client of another member. A store without a raft
 //! group serves all requests here.
 //!
 //! Permissions are checked against this member's state. The driver checks a command when it evaluates it, and this file checks
@@ -30,7 +30,7 @@ impl Store {
         let caller = match caller {
             Ok(caller) => caller,
             Err(refusal) if request.is_repeatable() => return Err(refusal.into()),
-            // An earlier copy of this request may have taken effect and thereby invalidated the token.
+            // An earlier attempt of this request may have taken effect and thereby invalidated the token.
             Err(refusal) => return Err(unless_repeated(refusal.into(), origin)),
         };
         Ok(match request {
@@ -85,7 +85,7 @@ impl Store {
         Ok(answered)
     }
 
-    /// The raised alarms, with those of full disks, which are not part of the replicated state.
+    /// Lists the raised alarms, including the alarms for full disks, which are not part of the replicated state.
     async fn list_alarms(
         &self,
         caller: Caller,
@@ -132,7 +132,8 @@ impl Store {
         self.view().auth.check_known(caller)?;
         let view = self.read(Freshness::Linearizable).await?;
         if !self.serves_requests() {
-            // Another member leads and has confirmed the read. Only the leader knows the deadlines.
+            // Another member is the leader and has confirmed the read. Refuse the request, because only the leader knows the lease
+            // deadlines.
             return Err(ApplyError::NotNow(NotNow::NoLeader).into());
         }
         if keys && view.auth.enabled {
@@ -161,7 +162,7 @@ impl Store {
         let group = self.own_group()?;
         let result = group.change(change.clone()).await;
         let members = group.membership();
-        // An earlier copy of the request may have succeeded before its leader failed.
+        // An earlier attempt of the request may have succeeded before the previous leader failed.
         let result = if is_repeated(origin) && members.shows(&change) { Ok(()) } else { result };
         if let (Change::Promote(_), Some(metrics)) = (&change, self.member_metrics()) {
             match &result {
@@ -176,7 +177,7 @@ impl Store {
         Ok(members)
     }
 
-    /// The group, for a request about its members.
+    /// The raft group, for a request about its members.
     fn own_group(&self) -> Result<&raftstore::Handle, ProposeError> {
         self.group().ok_or(ApplyError::NotNow(NotNow::NoLeader).into())
     }
@@ -186,7 +187,8 @@ fn is_repeated(origin: Option<&Origin>) -> bool {
     origin.is_some_and(|origin| origin.forwarded.is_repeated)
 }
 
-/// The error for a write that is refused before the driver has looked for an earlier copy of it. That copy may have taken effect.
+/// The error for a write that is refused before the driver has checked whether the write was sent before. If it was sent before,
+/// that earlier attempt may have taken effect.
 fn unless_repeated(error: ProposeError, origin: Option<&Origin>) -> ProposeError {
     if is_repeated(origin) { ApplyError::Unresolved.into() } else { error }
 }

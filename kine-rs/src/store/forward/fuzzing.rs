@@ -1,11 +1,12 @@
-//! Entry for the fuzz target of requests to the leader, and of its answers.
+//! Entry point for the fuzz target that decodes requests to the leader, and the leader's answers.
 
 use super::request::{LeaderRequest, Requester};
 use super::{legacy, wire};
 use crate::auth::Caller;
 use bytes::Bytes;
 
-/// Reads a request, and `answer` as the answer to it in both encodings. Returns true if the request was accepted.
+/// Decodes `request`, and then decodes `answer` as its answer, in both the current and the legacy encoding. Returns true if the
+/// request was accepted.
 ///
 /// # Panics
 /// Panics if an accepted request changes when it is encoded and decoded again.

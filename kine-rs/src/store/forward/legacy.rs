@@ -1,10 +1,10 @@
-//! Compatibility with leaders of the first release, which take the gRPC calls of clients instead of commands.
-//! `server::members::legacy` serves followers of that release. Delete both, with `Requester::password`, when no upgrade from it
-//! is supported any more.
+//! Compatibility with leaders that run our first release, which accept the gRPC calls of clients instead of commands.
+//! `server::members::legacy` serves followers of that release. Delete both modules, and `Requester::password`, when upgrades from
+//! that release are no longer supported.
 //!
-//! Every leader is first sent a request in the encoding of `wire`. A leader of the first release reads that as a call without a
-//! path, and refuses it without acting. The request is then translated into the call that a client would have made. Such a leader
-//! reports errors only as a gRPC status, so this is the only place that compares error texts.
+//! Every leader is first sent a request in the encoding of `wire`. A leader of the first release reads that request as a call
+//! without a path, and refuses it without acting. The request is then translated into the call that a client would have made.
+//! Such a leader reports errors only as a gRPC status, so this is the only place that compares error texts.
 
 use super::request::{LeaderAnswer, LeaderRequest, Origin, Requester};
 use super::wire::{hash_answer, unreadable};
@@ -81,8 +81,9 @@ pub struct CallAnswer {
     pub index: u64,
 }
 
-/// The term whose leader was found to run the first release, or 0. The term is enough, because a member that is upgraded or
-/// downgraded leads again only in a later term. A wrong value does no harm, because every release serves a `Call`.
+/// The raft term whose leader was found to run the first release, or 0. The term identifies the leader's release, because a
+/// member that is upgraded or downgraded leads again only in a later term. A wrong value does no harm, because every release
+/// serves a `Call`.
 #[derive(Default)]
 pub(super) struct KnownLeader(AtomicU64);
 
@@ -253,7 +254,7 @@ pub fn decode_answer(
 }
 
 fn read_body(request: &LeaderRequest, body: Bytes) -> Result<LeaderAnswer, DecodeError> {
-    // Answers to a member's own commands and changes are empty.
+    // The body may lack even the header, because answers to a member's own commands and changes are empty.
     let message = body.slice(HEADER_BYTES.min(body.len())..);
     Ok(match request {
         LeaderRequest::Command(command, _) => {
@@ -264,7 +265,7 @@ fn read_body(request: &LeaderRequest, body: Bytes) -> Result<LeaderAnswer, Decod
         LeaderRequest::ChangeMembers(Change::Add(_)) => {
             members(pb::MemberAddResponse::decode(message)?.members)
         }
-        // The other responses of this service have the same fields.
+        // The other responses of the Cluster service have the same fields as `MemberListResponse`.
         LeaderRequest::Members | LeaderRequest::ChangeMembers(_) => {
             members(pb::MemberListResponse::decode(message)?.members)
         }

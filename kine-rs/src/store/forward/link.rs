@@ -1,5 +1,5 @@
-//! Sends one copy of a request to the member that leads, and receives its answer. It neither repeats a request
-//! nor limits its time.
+//! Sends a request once to the leader, and receives the leader's answer. This module neither retries a request nor limits its
+//! time.
 
 use super::request::{LeaderAnswer, LeaderRequest, Origin, Requester};
 use super::{legacy, wire};
@@ -20,7 +20,7 @@ pub struct Link {
     legacy: legacy::KnownLeader,
 }
 
-/// Outcome of one copy of a request.
+/// Outcome of one attempt to send a request.
 pub struct Received {
     pub outcome: Result<LeaderAnswer, ProposeError>,
     /// The last log index that the other member had published when it answered, or 0 if no other member answered.
@@ -33,7 +33,7 @@ impl From<Result<LeaderAnswer, ProposeError>> for Received {
     }
 }
 
-/// An encoded request. Its memory counts until the connection has taken it, even if its client has gone.
+/// An encoded request. Its memory stays reserved until the connection has taken the request, even if the request's client has gone.
 struct Unsent {
     body: Bytes,
     _reserved: Reserved,

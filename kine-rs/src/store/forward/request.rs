@@ -17,11 +17,11 @@ pub enum LeaderRequest {
     Command(Command, AnswerAt),
     Renew(LeaseKeepAliveRequest),
     TimeToLive(LeaseTimeToLiveRequest),
-    /// The members, with every change that was acknowledged.
+    /// Asks for the member list, including every change that was acknowledged.
     Members,
     ChangeMembers(Change),
     Progress,
-    /// The hash of all rows.
+    /// Asks for the hash of all rows.
     Hash,
 }
 
@@ -54,7 +54,7 @@ impl LeaderRequest {
         matches!(self, LeaderRequest::Command(Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_), _))
     }
 
-    /// True if the request changes nothing that is stored, so that it does not matter whether an earlier copy was served.
+    /// True if the request changes nothing that is stored, so that it does not matter whether an earlier attempt was served.
     pub(super) fn is_repeatable(&self) -> bool {
         !matches!(self, LeaderRequest::Command(..) | LeaderRequest::ChangeMembers(_))
     }
@@ -89,7 +89,8 @@ pub struct Requester {
     /// because this member's accounts can be behind, and this member may not know the token.
     pub caller: Result<Caller, Refusal>,
     pub credentials: Credentials,
-    /// The plain password of a login or of a new user. Only `legacy` sends it, because leaders of the first release take no hash.
+    /// The plain password of a login or of a new user. Only `legacy` sends it, because leaders of our first release do not accept a
+    /// password hash.
     pub password: Option<String>,
 }
 
@@ -124,20 +125,20 @@ pub struct Credentials {
     pub identified: Option<IdentifiedUser>,
 }
 
-/// The user of a token, found by the member that the client uses.
+/// The user to whom a token belongs, as identified by the member that the client is connected to.
 ///
-/// A simple token is renewed only on the member where it is used, so the leader may not know it any more.
+/// A simple token is renewed only on the member where it is used, so the leader may not know the token any more.
 #[derive(Clone, Debug)]
 pub struct IdentifiedUser {
     pub name: Arc<str>,
     pub auth_revision: u64,
 }
 
-/// The member that a client uses, and its id for the request.
+/// The member that a client is connected to, and the id that this member has given to the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub forwarded: Forwarded,
-    /// Bytes that the member may still store; `None`: it has no quota.
+    /// Bytes that the member may still store, or `None` if the member has no quota.
     pub room: Option<u64>,
 }
 

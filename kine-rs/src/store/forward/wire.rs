@@ -1,7 +1,7 @@
 //! The encoding of a request to the leader and of its answer. `docs/internals/formats/forwarding.md` describes it.
 //!
-//! Each is an envelope with a payload. The envelopes' field numbers begin at 16. So a member that knows only the encoding of
-//! `legacy` sees an empty request, and its answer decodes as an empty envelope here.
+//! Each message is an envelope with a payload. The envelopes' field numbers begin at 16. So a member that knows only the
+//! encoding of `legacy` sees an empty request, and that member's answer decodes as an empty envelope here.
 
 mod accounts;
 mod errors;
@@ -55,7 +55,7 @@ enum Kind {
 
 #[derive(Clone, PartialEq, Message)]
 struct RequestEnvelope {
-    /// A `Kind`.
+    /// The kind of the payload, as the number of a `Kind`.
     #[prost(int32, tag = "16")]
     kind: i32,
     #[prost(bytes = "bytes", tag = "17")]
@@ -124,7 +124,7 @@ pub struct Arrived {
 }
 
 /// # Errors
-/// For a request that no member forwards.
+/// Fails for a kind of request that members never forward.
 pub fn encode_request(
     requester: &Requester,
     request: &LeaderRequest,
@@ -225,7 +225,8 @@ pub fn decode_request(body: Bytes) -> Option<Arrived> {
     })
 }
 
-/// Decodes from a slice, so that keys and values are copied. A stored slice would keep the connection's whole buffer alive.
+/// Decodes from a borrowed slice, so that keys and values are copied. Otherwise a stored key or value would keep the
+/// connection's whole buffer alive.
 fn decode_payload(kind: Kind, payload: &[u8]) -> Option<LeaderRequest> {
     fn read<M: Message + Default>(payload: &[u8]) -> Option<M> {
         M::decode(payload).ok()

@@ -1,8 +1,8 @@
 //! The memory budget of all watches together. It counts the encoded events and the entries of the queues.
 //!
-//! An event counts once, however many queues it is in, from its encoding until the last of them has sent it. The less memory is
-//! left, the shorter every queue may be, so that clients that do not read leave room for those that do. Nothing waits for
-//! memory: events that don't fit into a queue are read from history later.
+//! An event counts once, however many queues it is in, from its encoding until the last queue has sent it. The less memory is
+//! left, the lower is the limit of every queue, so that clients that do not read leave room for clients that do. Nothing waits
+//! for memory: events that don't fit into a queue are read from history later.
 
 use bytes::Bytes;
 use std::sync::Arc;

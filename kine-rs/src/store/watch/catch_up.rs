@@ -1,4 +1,4 @@
-//! Feeds the watchers of one stream from history until they have everything that was published when the job began.
+//! Feeds the watchers of one stream from history, until they have every event that was published when this catch-up job began.
 //!
 //! The job reads the history in bounded steps, and loads only the values of watched keys. It takes a step only while the stream's
 //! queue has room, so a client that does not read costs nothing but its queue. If the queue fills up before all watchers got a
@@ -97,7 +97,7 @@ impl Job {
     fn step(&mut self, from: i64, upto: i64) -> Result<Vec<CaughtUp>, ReadError> {
         let (view, pin) = crate::store::pin(&self.pins, &self.published, None);
         let step = match self.read(&view, from, upto) {
-            // Compaction has passed this step: watchers that need it are cancelled below, the rest continue after it.
+            // This step's rows were compacted. Watchers that need them are cancelled below, and the others continue later.
             Err(ReadError::Gone(_)) => None,
             read => Some(read?),
         };

@@ -21,7 +21,7 @@ pub enum WatchRefusal {
     EmptyRange,
     DuplicateId,
     TooManyWatchers,
-    /// Refused before it reached the hub, with this text.
+    /// The watch was refused before it reached the hub. The string is the reason for the client.
     Denied(String),
 }
 

@@ -100,7 +100,8 @@ impl Publisher {
         }
     }
 
-    /// Tells the hub that the store was replaced by a store at `revision`. Watchers get the missed changes from its history.
+    /// Tells the hub that the store was replaced by a store at `revision`. Watchers get the missed changes from the new
+    /// store's history.
     pub fn skip_to(&self, revision: i64) {
         drop(self.mailbox.blocking_send(HubMessage::SkipTo { revision }));
     }
@@ -119,7 +120,7 @@ impl Stream {
         self.send(HubMessage::Create { stream: self.id, create }).await;
     }
 
-    /// Answers a creation that was refused before it reached the hub, in the order of the requests.
+    /// Answers a create request that was refused before it reached the hub. The answer keeps its place in the order of requests.
     pub async fn refuse(&self, reason: String) {
         self.send(HubMessage::Refuse { stream: self.id, refusal: WatchRefusal::Denied(reason) }).await;
     }

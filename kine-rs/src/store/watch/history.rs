@@ -1,4 +1,4 @@
-//! The history for watchers that are behind. Streams that catch up at about the same time share what is read.
+//! The history for watchers that are behind. Streams that catch up at about the same time share the blocks of rows that are read.
 
 use super::by_key::ByKey;
 use super::index::Watched;
@@ -73,8 +73,8 @@ impl History {
         History { reader, blocks: Mutex::default() }
     }
 
-    /// The block with the revision `from`. It is read from the database, up to the revision `upto`, unless
-    /// another stream has read it.
+    /// Returns the block that contains the revision `from`. The block is read from the database, up to the revision `upto`,
+    /// unless another stream has read it already.
     pub fn block(&self, from: i64, upto: i64) -> Result<Arc<Block>, ReadError> {
         // Locked while a block is read: other streams that wait for the lock nearly always want the same block.
         let mut blocks = self.blocks.lock().expect("no reader of the history panics");
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_block_has_whole_revisions_or_the_extent_of_a_large_one() {
-        // No multiple of the block's size falls on the end of a revision.
+        // The sizes are chosen so that no multiple of the block size falls on the end of a revision.
         let revisions =
             [(2, 1), (3, BLOCK_ROWS.get()), (4, BLOCK_ROWS.get()), (5, 3 * BLOCK_ROWS.get()), (6, 1)];
         let rows = revisions.iter().flat_map(|&(revision, rows)| std::iter::repeat_n(revision, rows));

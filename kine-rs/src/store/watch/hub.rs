@@ -68,11 +68,11 @@ struct Core {
     watchers: Slab<Watcher>,
     index: Index,
     recent: RecentChanges,
-    /// Shared by the streams that catch up, and dropped with the last of them.
+    /// The cache of history blocks. The streams that catch up share it, and it is dropped when the last of them is done.
     history: Weak<History>,
     jobs: JoinSet<()>,
     progress_watchers: usize,
-    /// Streams that have asked for progress, each with the revision that clients could read at that time.
+    /// Streams that have asked for progress, each with the revision that clients could read when the stream asked.
     asked: VecDeque<(i64, u64)>,
     memory: WatchBudget,
     pins: Pins,
@@ -82,11 +82,11 @@ struct Registered {
     queue: Arc<Queue>,
     watchers: Map<i64, usize>,
     next_id: i64,
-    /// Number of its watchers that are behind.
+    /// Number of the stream's watchers that are behind.
     behind_count: usize,
     /// Watchers that are behind and not in a running catch-up.
     behind: BTreeSet<usize>,
-    /// Number of its watchers with an irregular range.
+    /// Number of the stream's watchers whose range is irregular, i.e. neither a key nor a prefix.
     irregular: usize,
     /// The highest start revision a watcher was created with.
     latest_start: i64,
@@ -106,7 +106,7 @@ struct Watcher {
     busy: bool,
 }
 
-/// A previous value has to be read from the disk, or the events are too large to be made at once.
+/// The events can't be built now: a previous value must be read from the disk, or they are too large to build at once.
 struct NotInMemory;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -153,7 +153,7 @@ impl Hub {
         (Hub { mailbox, closed, core }, handle)
     }
 
-    /// Lets watchers hold back the rows of a large revision while they read it.
+    /// Lets watchers pin a large revision, so that compaction does not remove its rows while they read them.
     pub(crate) fn pinning(mut self, pins: Pins) -> Hub {
         self.core.pins = pins;
         self
@@ -246,7 +246,7 @@ impl Core {
 
     fn publish(&mut self, revision: i64, changesets: Vec<Arc<Changeset>>) {
         for changeset in changesets {
-            // Use a temporary entry, so that only the queues keep the encoded events. They are twice as large as the changes.
+            // Use a temporary entry, so that only the queues keep the encoded events. The events are twice as large as the changes.
             self.deliver(&mut Entry::new(changeset.clone()));
             self.recent.push(changeset);
         }
@@ -263,7 +263,8 @@ impl Core {
         self.revision.max(self.published.load().revision)
     }
 
-    /// Handles the progress requests for which the hub has reached the revision that clients could read when they asked.
+    /// Handles the waiting progress requests that are due. A request is due once the hub has reached the revision that
+    /// clients could read when the request arrived.
     fn take_asked(&mut self) {
         while let Some((_, stream)) = self.asked.pop_front_if(|(readable, _)| *readable <= self.revision) {
             if let Some(registered) = self.streams.get_mut(&stream)
@@ -476,7 +477,7 @@ impl Core {
         }
     }
 
-    /// Periodic progress for watchers that asked for it and had no event since the last time.
+    /// Sends the periodic progress notification to watchers that asked for it and have had no event since the last tick.
     fn tick(&mut self) {
         for (_, watcher) in &mut self.watchers {
             let quiet = !std::mem::take(&mut watcher.busy);

@@ -33,7 +33,7 @@ impl Watched {
         }
     }
 
-    /// True for a range that is neither a key nor a prefix. Every change is compared with each of them.
+    /// True for a range that is neither a key nor a prefix. Every change must be compared with every such range.
     pub fn is_irregular(&self) -> bool {
         matches!(self, Watched::Range { .. }) && self.prefix().is_none()
     }

@@ -1,5 +1,5 @@
-//! The events of a revision that is too large for memory, for one watcher. They are read from the rows while
-//! the client takes them.
+//! The events of a revision that is too large for memory, for one watcher. The events are built from the stored rows piece by
+//! piece, while the client receives them.
 
 use super::budget::WatchBudget;
 use super::create::Create;

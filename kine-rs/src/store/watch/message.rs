@@ -13,7 +13,7 @@ pub(super) enum HubMessage {
         revision: i64,
         changesets: Vec<Arc<Changeset>>,
     },
-    /// The store was replaced by a newer one, and the changes in between come from its history only.
+    /// The store was replaced by a newer store. The changes between the two are available only from the new store's history.
     SkipTo {
         revision: i64,
     },
@@ -61,7 +61,7 @@ pub(super) struct CaughtUp {
 }
 
 pub(super) enum Outcome {
-    /// Everything below `next` was queued.
+    /// All events before the revision `next` were queued.
     Upto {
         next: i64,
     },

@@ -62,7 +62,7 @@ impl Outgoing {
 
 struct Waiting {
     item: Outgoing,
-    /// Bytes that the item counts in this queue. They exclude an event that it shares with the previous item.
+    /// Bytes that the item adds to the size of this queue. An event that it shares with the previous item is not counted.
     bytes: usize,
 }
 

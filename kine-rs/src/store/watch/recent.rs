@@ -16,10 +16,10 @@ use std::sync::Arc;
 /// Limits on the number and the bytes of the changes kept in memory, so that a watcher only a little behind needs no disk.
 const RECENT_CHANGES_MAX: Threshold = Threshold::new(4 << 10, 256);
 const RECENT_BYTES_MAX: Threshold = Threshold::new(2 << 20, 256 << 10);
-/// The approximate number of runs into which the recent changes are divided.
+/// The approximate number of runs (groups of successive changesets) into which the recent changes are divided.
 const RUNS: usize = 64;
 
-/// A changeset with its events, each encoded when first wanted.
+/// A changeset with its events. Each event is encoded when it is first needed.
 pub(super) struct Entry {
     pub(super) changeset: Arc<Changeset>,
     plain: Vec<Option<Bytes>>,
@@ -119,7 +119,7 @@ impl RecentChanges {
         self.runs.front().is_some_and(|oldest| oldest.entries[0].changeset.revision <= revision)
     }
 
-    /// The runs with changes from a revision on.
+    /// The runs that contain changes at or after `revision`.
     pub(super) fn from(&mut self, revision: i64) -> impl Iterator<Item = &mut Run> {
         let first = self.runs.partition_point(|run| run.is_before(revision));
         self.runs.range_mut(first..)
@@ -131,7 +131,7 @@ impl Run {
         self.entries.last().is_some_and(|entry| entry.changeset.revision < revision)
     }
 
-    /// Locations of the values that its changes have replaced or deleted.
+    /// Locations of the values that the run's changes have replaced or deleted.
     pub(super) fn replaced(&self) -> impl Iterator<Item = Location> {
         let changes = self.entries.iter().flat_map(|entry| &entry.changeset.changes);
         changes.filter_map(|change| Some(change.old?.location))

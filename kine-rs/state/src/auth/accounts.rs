@@ -1,8 +1,8 @@
 //! Users and roles, and whether they are enforced.
 //!
 //! Invariants: `reach` of an account is the union of what its roles permit; role names of a user are sorted and unique;
-//! `revision` grows with every change except turning auth on. Records hold etcd's own messages, so snapshots carry them
-//! unchanged.
+//! `revision` grows with every change except turning auth on. Records hold etcd's own protobuf messages, so snapshots can carry
+//! these messages unchanged.
 
 use super::intervals::Intervals;
 use super::{Access, Caller, ROOT, Refusal};

@@ -1,4 +1,4 @@
-//! Changes of users and roles, checked and made at their place in the order of commands.
+//! Changes of users and roles. Each change is checked and applied when its command is applied, in the order of all commands.
 //!
 //! A refused change leaves the accounts as they were.
 

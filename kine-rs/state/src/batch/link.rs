@@ -1,7 +1,7 @@
 //! The link from a batch to the history that it continues.
 //!
 //! A member checks the link before it stores a batch. Otherwise the rows of a batch from another history could take the locations
-//! of other rows.
+//! of rows that are already stored.
 
 use super::{Batch, Location, Record};
 
@@ -30,7 +30,8 @@ pub enum Discontinuity {
 }
 
 impl Link {
-    /// Checks that a batch continues this history. A batch from an older release has no link, so its first row is used.
+    /// Checks that a batch continues this history. A batch from an older release has no link, so the link is derived from its
+    /// first row.
     pub fn check(self, batch: &Batch, follows: Option<Link>) -> Result<(), Discontinuity> {
         let first = batch.rows.first().map(|row| Link {
             revision: row.version.mod_revision.saturating_sub(1),

@@ -1,6 +1,6 @@
 //! Records, which hold all stored state other than keys, and the encoding in which they are both stored and sent.
 //!
-//! A record is an assignment: only the last record with a given name counts, so absorbing a record twice does no harm.
+//! A record is an assignment: only the last record with a given name counts, so applying a record twice does no harm.
 
 use prost::Message;
 use proto::authpb::{Role, User};
@@ -11,7 +11,8 @@ use std::sync::Arc;
 pub const TTL_MAX_SECONDS: i64 = 9_000_000_000;
 
 /// The format level of this release, which grows with every new kind of record. A new kind is written only when all members
-/// know it, so that they can be upgraded one after the other. Level 3 adds no record, only short keys (see `wire`).
+/// know it, so that the members can be upgraded one after the other. Level 3 adds no record, only prefix compression of keys
+/// (*short keys*, see `wire`).
 pub const LEVEL: u32 = 3;
 
 /// Names of the records of `Bucket::Meta`. Numbers are 8 bytes, big endian.

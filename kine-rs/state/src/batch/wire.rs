@@ -202,7 +202,7 @@ impl Batch {
         out.into()
     }
 
-    /// Decodes a batch with records up to `level`, which is `LEVEL` unless this member acts as a member of an older release.
+    /// Decodes a batch with records up to `level`. The level is `LEVEL`, unless this member imitates an older release.
     /// The keys and values of the batch are slices of `bytes`.
     pub fn decode(bytes: Bytes, level: u32) -> Result<Batch, MalformedBatch> {
         Batch::decode_linked(bytes, level).map(|(batch, _)| batch)
@@ -331,7 +331,7 @@ mod tests {
             "{at_most} bytes"
         );
         assert!(Batch::decode(bytes.clone(), LEVEL).unwrap() == batch);
-        // Members of earlier releases get whole keys, and refuse what they can't read.
+        // Members of earlier releases get unshortened keys, and they refuse a batch with short keys.
         assert!(matches!(Batch::decode(bytes, 2), Err(MalformedBatch::UnknownRecord { bucket: 0 })));
         assert!(Batch::decode(batch.encode_for(2), 2).unwrap() == batch);
     }

@@ -36,7 +36,7 @@ impl State {
         };
         let (mut past_key, mut open_key) = (Vec::new(), Vec::new());
         let (mut past, mut newest) = (next_past(&mut past_key), live.next());
-        // `open` is the end of the version that was seen last, if another version of `open_key` must follow it.
+        // If another version of `open_key` must follow, `open` is the revision at which the last seen version ends.
         let (mut gap, mut open) = (None, None);
         loop {
             let older = past.filter(|_| newest.is_none() || past_key.as_slice() <= live.key());

@@ -15,8 +15,8 @@ use super::{Location, State, Version};
 pub struct Garbage {
     /// A compacted revision below which no reader looks: versions that end at or before it are invisible.
     pub upto: i64,
-    /// Tombstones from this location on are kept. They are newer than the image of the index that the next start reads, so
-    /// without them a deleted key in that image would reappear.
+    /// Tombstones from this location on are kept. They are newer than the index image (the saved copy of the index) that the
+    /// next start reads. Without these tombstones, a deleted key that is still in the image would reappear.
     pub covered: Location,
     /// All rows from this location on are left for a later compaction.
     pub before: Location,
@@ -58,8 +58,8 @@ impl State {
         found
     }
 
-    /// Removes the garbage below location `below` from the index, after its rows are gone. Looks at about `visits_max` entries,
-    /// starting at the history key `from`. Returns the key to continue from, or `None` at the end.
+    /// Removes the garbage below location `below` from the index, after the garbage rows were removed from storage. Looks at
+    /// about `visits_max` entries, starting at the history key `from`. Returns the key to continue from, or `None` at the end.
     pub fn forget(
         &mut self,
         garbage: Garbage,
@@ -73,7 +73,7 @@ impl State {
     }
 
     /// Removes garbage in one call, for a state that nothing else uses. `remove` gets the locations of up to `rows_max` rows, and
-    /// then the index forgets them. Returns true if no garbage is left.
+    /// then the index forgets those rows. Returns true if no garbage is left.
     pub fn collect(&mut self, garbage: Garbage, rows_max: usize, remove: impl FnOnce(&[Location])) -> bool {
         let found = self.garbage(garbage, rows_max);
         remove(&found);

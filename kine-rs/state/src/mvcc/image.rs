@@ -1,9 +1,9 @@
-//! An *image* is the serialized index. It is written from a frozen state while the store keeps running. A start reads the image,
-//! and then has to read only the rows that are newer.
+//! An *image* is the serialized index. It is written from a frozen state while the store keeps running. At its start, the store
+//! reads the image, and then has to read only the rows that are newer.
 //!
-//! Invariant: `read` returns either the index that `write` was given under that id, or an error. No input makes it panic, or
-//! take more memory than the input is long. An image does not contain leases, alarms, users or the current compact revision,
-//! which a backend keeps as records. `docs/internals/formats/index-image.md` describes the bytes.
+//! Invariant: `read` returns either the index that was passed to `write` with the same image id, or an error. No input makes
+//! `read` panic, or take more memory than the input is long. An image does not contain leases, alarms, users or the current
+//! compact revision, which a backend keeps as records. `docs/internals/formats/index-image.md` describes the bytes.
 //!
 //! Called by the backends, which decide where an image is stored, which image belongs to their rows, and when to write a new
 //! image. This module knows nothing about files or backends.
@@ -18,8 +18,8 @@ const MAGIC: &[u8; 8] = b"kineindx";
 pub const FORMAT: u32 = 2;
 const HEADER_BYTES: usize = 64;
 const BLOCK_HEADER_BYTES: usize = 12;
-/// A block ends with the leaf that makes it reach this size. The size is large enough that a file is read in few steps, and small
-/// enough that writing one block does not delay a client's write for long.
+/// A block is complete as soon as a leaf brings it to this size. The size is large enough that a file is read in few steps, and
+/// small enough that writing one block does not delay a client's write for long.
 const BLOCK_BYTES: Threshold = Threshold::new(256 << 10, 1024);
 /// Shortest valid keys. A history key ends with two bytes and a location, and a key of `attached` begins with a lease id.
 const HISTORY_KEY_BYTES_MIN: usize = 10;
@@ -123,7 +123,7 @@ impl Header {
         bytes
     }
 
-    /// The format is checked before the checksum, which a newer format may have elsewhere.
+    /// The format is checked before the checksum, because a newer format may store the checksum elsewhere.
     fn decode(bytes: &[u8; HEADER_BYTES], id: ImageId) -> Result<Self, ImageError> {
         if &bytes[..8] != MAGIC {
             return Err(ImageError::Foreign);
@@ -347,7 +347,7 @@ mod tests {
         format!("{revision} {compact_revision} {next_location} {live:?} {history:?} {attached:?}")
     }
 
-    /// Offset of each block, and the end of the last.
+    /// Offset of each block, followed by the end of the last block.
     fn blocks(bytes: &[u8]) -> Vec<usize> {
         let mut starts = vec![HEADER_BYTES];
         while starts[starts.len() - 1] < bytes.len() {

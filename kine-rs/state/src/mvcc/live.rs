@@ -3,8 +3,8 @@
 use super::Version;
 use super::tree::{LeafValue, Summary, put_varint, take_varint};
 
-/// The newest revisions in a subtree of live keys. A count at an older revision skips the subtrees in which no key was created
-/// since.
+/// The newest revisions in a subtree of live keys. Counting keys at an older revision skips the subtrees in which no key was
+/// created after that revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Newest {
     pub(super) create_revision: i64,
@@ -41,7 +41,7 @@ impl LeafValue for Version {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
     pub ttl: i64,
-    /// Number of the grant, to tell it from a later one of the same id.
+    /// Number of the grant, which distinguishes it from a later grant of the same lease id.
     pub grant: u64,
     /// Seconds left at the last checkpoint, or `ttl` if there was no checkpoint.
     pub left: i64,

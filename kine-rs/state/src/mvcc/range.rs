@@ -130,13 +130,13 @@ fn select<V: Values>(
     Ok((kvs, more))
 }
 
-/// Keys with their versions, and their values where those were needed.
+/// Keys with their versions, and with their values if the values were needed.
 type Found = Vec<(Bytes, Version, Bytes)>;
 
-/// Bytes of versions that are sorted together, before those beyond the request's limit are dropped.
+/// Bytes of versions that are sorted together, before the versions beyond the request's limit are dropped.
 const TOGETHER_BYTES: usize = 1 << 20;
 
-/// The versions a request returns, in its order, and whether there are more. Only an order by value needs the values.
+/// Returns the versions for a request in the requested order, and whether there are more. Values are loaded only to sort by value.
 fn arrange<E>(
     state: &State,
     request: &RangeRequest,
@@ -259,7 +259,7 @@ pub struct Walk {
     left: usize,
 }
 
-/// Plans the answer to `request` on `state`. Values are loaded only for an order by value, and dropped again.
+/// Plans the answer to `request` on `state`. Values are loaded only to sort by value, and are dropped afterwards.
 pub fn plan<V: Values>(
     state: &State,
     request: &RangeRequest,
@@ -312,7 +312,7 @@ impl Versions {
         }
     }
 
-    /// Consumes versions until `took` returns false. The version that it rejected comes first in the next call.
+    /// Consumes versions until `took` returns false. The version that `took` rejected comes first in the next call.
     pub fn take(&mut self, state: &State, mut took: impl FnMut(&[u8], &Version) -> bool) {
         match self {
             Versions::Walked(walk) => walk.take(state, took),

@@ -49,7 +49,7 @@ pub trait LeafValue: Clone {
     fn summary(&self) -> Self::Summary;
 }
 
-/// Summary of a subtree's records, by which a scan skips subtrees.
+/// Summary of a subtree's records. A scan uses it to skip subtrees.
 pub trait Summary: Copy + Default + PartialEq {
     fn merge(self, other: Self) -> Self;
 }
@@ -323,8 +323,8 @@ impl<R: LeafValue> Child<R> {
         (self.count, self.summary) = self.node.measure();
     }
 
-    /// Checks a node after a change, before which it had `width` children. Outside of tests, the check runs only if the number
-    /// of children has changed.
+    /// Checks a node after a change. `width` is its number of children before the change. Outside of tests, the check runs only
+    /// if the number of children has changed.
     fn check_changed(&self, width: usize) {
         if self.node.width() == width {
             enforce_in_tests(|| self.check());
@@ -470,7 +470,7 @@ impl<R: LeafValue> Node<R> {
         }
     }
 
-    /// A small node is merged with a neighbour when both fit in one.
+    /// A small node is merged with a neighbour when both fit into one node.
     fn is_small(&self) -> bool {
         match self {
             Node::Leaf(leaf) => leaf.len() < LEAF_ENTRIES_MAX.get() / 4,

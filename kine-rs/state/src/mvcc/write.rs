@@ -1,6 +1,6 @@
 //! Writes to the index: versions of keys with their leases, and records.
 //!
-//! Called with the effects of a command while it is evaluated (`txn`, `apply`), and with those of whole batches (`absorb`).
+//! Called with the effects of a command while it is evaluated (`txn`, `apply`), and with the effects of whole batches (`absorb`).
 
 use super::history::{Past, history_key, put_history_key};
 use super::{Granted, Location, State, Version};
@@ -8,7 +8,8 @@ use crate::batch::{Record, Row};
 use crate::threshold::Threshold;
 use std::sync::Arc;
 
-/// A deletion of at least the minimum number of keys rebuilds the affected leaves in bulk, for at most the maximum at a time.
+/// A deletion of at least `DELETED_TOGETHER_MIN` keys rebuilds the affected leaves in bulk, for at most `DELETED_TOGETHER_MAX`
+/// keys at a time.
 const DELETED_TOGETHER_MIN: Threshold = Threshold::new(32, 3);
 const DELETED_TOGETHER_MAX: usize = 4096;
 

@@ -53,8 +53,8 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), RequestError> {
     if request.key.is_empty() { Err(RequestError::EmptyKey) } else { Ok(()) }
 }
 
-/// A transaction with all its nested transactions may have this many times the operations that one level may have. etcd has no
-/// such bound: a request of 660 KB can hold 74,000 operations and stay within etcd's limits.
+/// Factor for the total limit: a transaction with all its nested transactions may have this many times the operations of one
+/// level. etcd has no such bound: a request of 660 KB can hold 74,000 operations and stay within etcd's limits.
 const NESTED_OPERATIONS: usize = 64;
 
 /// Checks everything except duplicate keys. Returns the number of operations, including nested ones.
@@ -160,9 +160,8 @@ impl End<'_> {
     }
 }
 
-/// Collects the changes of one level and those nested in it. The order of the checks is etcd's, so that the same
-/// requests pass: puts of a nested transaction are compared with the deletes of this level and of earlier siblings
-/// only.
+/// Collects the changes of one level and of the transactions nested in it. The checks run in etcd's order, so that the same
+/// requests pass: the puts of a nested transaction are compared only with the deletes of this level and of earlier siblings.
 fn changes(operations: &[RequestOp]) -> Result<Changes<'_>, RequestError> {
     let mut all = Changes::default();
     for op in operations {

@@ -23,7 +23,7 @@ pub const REPLY_BYTES_MAX: usize = 64 << 20;
 pub const KEYS_READ_MAX: u64 = 5_000_000;
 /// Most bytes of values that the compares of one command may look at, because all other writes wait meanwhile.
 pub const COMPARED_BYTES_MAX: usize = 64 << 20;
-/// Bytes that each value counts for in addition to its length, because finding it takes time, too.
+/// Bytes that are added to the length of each compared value, because looking the value up takes time, too.
 const LOOKUP_BYTES: usize = 128;
 /// Bytes of values that a compare loads at a time.
 const COMPARED_TOGETHER_BYTES: usize = 1 << 20;
@@ -307,7 +307,7 @@ impl<'a, V: Values> Transaction<'a, V> {
         }
         let keys = KeyRange::new(&request.key, &request.range_end);
         let revision = if request.revision > 0 { request.revision } else { i64::MAX };
-        // An order by value needs all values, also when only a few keys are returned.
+        // Sorting by value needs all values, even when only a few keys are returned.
         let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0 && !is_by_value(request));
         let keys_max = limit.unwrap_or(usize::MAX);
         let keys_only = request.keys_only && !is_by_value(request);

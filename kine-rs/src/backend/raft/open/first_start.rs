@@ -41,8 +41,8 @@ impl FirstStart<'_> {
         match self.found(&import, config, lock) {
             Ok(member) => Ok(import.finish().map(|()| member)?),
             Err(error) => {
-                // The rows' lock was released when they were closed, but the database's lock still keeps other starts from
-                // converting it.
+                // The rows' lock was released when the rows were closed. The database's lock is still held, so no other start can
+                // convert the database.
                 if let Err(error) = self.abandon() {
                     tracing::warn!(%error, "cannot remove the copy of the database; the next start will remove it");
                 }
@@ -51,8 +51,8 @@ impl FirstStart<'_> {
         }
     }
 
-    /// Opens and checks the copy of a database, and founds its group. A lone member keeps the ids and addresses that the
-    /// database had.
+    /// Opens and checks the row files that were copied from a database, and creates their raft group. A lone member keeps the ids
+    /// and addresses that the database had.
     fn found(&self, import: &Import, config: Config, lock: LockFile) -> Result<(Opened, Stopped), OpenError> {
         let opened = self.open_rows(lock)?;
         import.compare(&opened.state, self.files)?;

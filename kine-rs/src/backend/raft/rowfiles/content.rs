@@ -10,7 +10,7 @@ pub enum Content {
     Nothing,
     /// The copy of a database, made by a conversion that has not finished.
     Imported,
-    /// Data that no entry of a log was applied to.
+    /// Restored data to which no log entry has been applied yet.
     Restored,
     /// Data of a member that has run. Files that cannot be read also count as used.
     Used,

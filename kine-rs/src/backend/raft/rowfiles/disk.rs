@@ -27,8 +27,8 @@ pub trait Disk: Send + Sync {
         self.open_directory(path)?.sync()
     }
 
-    /// False if no background threads are started. Their work then runs when the writer asks for it, so that a simulation is
-    /// reproducible.
+    /// False if no background threads are started. The background work then runs when the writer asks for it, so that a simulation
+    /// is reproducible.
     fn has_threads(&self) -> bool {
         true
     }
@@ -59,7 +59,7 @@ pub trait DiskFile: Send + Sync {
 
 #[cfg(test)]
 thread_local! {
-    /// The disk that this thread uses instead of the system's.
+    /// The disk that this thread uses instead of the real file system.
     pub static SIMULATED: std::cell::RefCell<Option<Arc<dyn Disk>>> = const { std::cell::RefCell::new(None) };
 }
 

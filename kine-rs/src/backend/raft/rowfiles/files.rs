@@ -1,8 +1,8 @@
-//! All row files of a store, for many readers at once.
+//! All row files of a store, shared by many concurrent readers.
 //!
 //! Invariant: the files are in the order of their rows, and each location is in at most one file. The writer appends to the
-//! last file, and `rewrite` replaces earlier files. A reader keeps its file open, so it is not affected if the file is replaced
-//! or removed.
+//! last file, and `rewrite` replaces earlier files. A reader keeps its file open, so the reader is not affected if the file is
+//! replaced or removed.
 
 use super::segment::Segment;
 use crate::backend::files::row_format::HEADER_BYTES;
@@ -53,7 +53,7 @@ impl RowFiles {
         let replaced = self.replaced.load(Ordering::Acquire);
         let result = read();
         if let (Err(ReadError::Damaged(damage)), Some(tell)) = (&result, self.damage.get()) {
-            // Hold the lock so that the files are not replaced now: a later report would be blamed on the new files.
+            // Hold the lock so that the files are not replaced now. Otherwise the damage would be blamed on the new files.
             let _files = self.read();
             if self.replaced.load(Ordering::Acquire) == replaced {
                 tell(damage);
@@ -71,7 +71,7 @@ impl RowFiles {
     }
 
     pub fn size(&self) -> Size {
-        // An empty store has a file, too.
+        // Count one header, because even an empty store has a file.
         let in_use = self.live.load(Ordering::Relaxed) + HEADER_BYTES as u64;
         Size { allocated: self.allocated.load(Ordering::Relaxed), in_use }
     }

@@ -3,9 +3,9 @@
 //! ```text
 //! copy: rows with the mark `imported`, compared with the database ─► the caller founds the log ─► finish: stub, no mark ─► serve
 //! ```
-//! Invariant: until the stub (`sqlite::stub`) has replaced it, the database is the store, and the release that wrote it can
-//! still open it. Marked rows have never served clients, so a start that finds them beside a database copies the database
-//! again. A starting member calls this module while it holds the lock of the rows.
+//! Invariant: the database remains the store until it is replaced by the stub (`sqlite::stub`), a small placeholder file. Until
+//! then, the release that wrote the database can still open it. Marked rows have never served clients, so a start that finds them
+//! beside a database copies the database again. A starting member calls this module while it holds the lock of the rows.
 
 use super::error::OpenError;
 use super::fill::WriteSpeed;
@@ -23,7 +23,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// File among the rows that marks them as the copy of a database.
+/// The marker file in the directory of row files. It means that the rows are the copy of a database.
 const MARK: &str = "imported";
 
 /// The ids of a store, and the last term and index that its clients have seen.
@@ -41,7 +41,7 @@ pub struct Import {
     rows: PathBuf,
     summary: Summary,
     has_kine_table: bool,
-    /// `None`: the database has never served.
+    /// `None` if the database has never served clients.
     pub past: Option<Past>,
     /// The peer URLs that the database had when it was served by our `etcd` command.
     pub peer_urls: Option<Vec<String>>,
@@ -80,8 +80,8 @@ impl Import {
         self.summary.check(&copy).map_err(|error| failed(io::Error::other(error)))
     }
 
-    /// Makes the rows the store, and replaces the database with the stub. A database that contains a Go kine's table is kept
-    /// under another name.
+    /// Makes the row files the store, and replaces the database with a placeholder file (the stub). A database that contains a Go
+    /// kine's table is kept under another name.
     pub fn finish(self) -> Result<(), OpenError> {
         let failed = |error| OpenError::io(&self.database, error);
         if self.has_kine_table {
@@ -108,12 +108,12 @@ pub fn unmark(rows: &Path) -> Result<(), OpenError> {
         .map_err(|error| OpenError::io(rows, error))
 }
 
-/// Atomically removes a directory of rows that is marked or empty.
+/// Atomically removes a directory of row files that is empty or has the marker file `imported`.
 pub fn discard(rows: &Path) -> Result<(), OpenError> {
     if !rows.exists() {
         return Ok(());
     }
-    // Every start removes directories with such a name.
+    // If the process crashes after the rename, the next start removes the directory because of this name.
     let discarded = beside(rows, &format!(".received.{:016x}", rand::random::<u64>()));
     let renamed = fs::rename(rows, &discarded).and_then(|()| sync_directory(directory_of(rows)));
     renamed.and_then(|()| fs::remove_dir_all(&discarded)).map_err(|error| OpenError::io(rows, error))
@@ -126,7 +126,7 @@ struct Copied {
     peer_urls: Option<Vec<String>>,
 }
 
-/// Copies a database in an earlier format. Opening it upgrades it, so a duplicate is opened.
+/// Copies a database that has an earlier format. Opening such a database would upgrade it, so a duplicate file is opened instead.
 fn through_duplicate(options: &Options, database: &Path) -> Result<Copied, OpenError> {
     let duplicate = beside(database, ".import");
     let failed = |error| OpenError::io(&duplicate, error);
@@ -156,7 +156,7 @@ fn write_rows(options: &Options, database: &Path) -> Result<Copied, OpenError> {
     File::create(&mark).map_err(|error| OpenError::io(&mark, error))?;
     receiver.finish(Applied::default())?;
     drop((writer, reader));
-    // A store on SQLite reports its next location as its index.
+    // A store on SQLite reports the location of its next row as its raft index.
     let past = Past {
         cluster_id: identity.cluster_id,
         member_id: identity.member_id,

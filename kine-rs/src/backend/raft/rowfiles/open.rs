@@ -24,13 +24,13 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Number of live keys in an image that are compared with their rows before the image is used.
+/// Before an index image is used, this many of its live keys are compared with their rows.
 const SAMPLES: u64 = 32;
 
 pub struct Opened {
     pub writer: RowWriter,
     pub state: State,
-    /// The end of the history so far, which the next batch must continue.
+    /// The revision, next location and checksum at the end of the history so far. The next batch must continue from here.
     pub link: Link,
     pub images: Images,
 }
@@ -42,7 +42,7 @@ pub fn lock(dir: &Path) -> Result<LockFile, OpenError> {
 }
 
 /// Opens the rows and makes them readable through `files`. The log has purged its entries up to index `needed`, so damage
-/// to the rows of those entries is an error. Writes the [`stub`] at the path `database`, unless a database is there.
+/// to the rows of those entries is an error. Writes the placeholder [`stub`] at the path `database`, unless a database is there.
 pub fn open(
     options: &Options,
     database: &Path,
@@ -97,7 +97,7 @@ fn begin(dir: &Path) -> io::Result<Recovered> {
     Ok(Recovered { segments: vec![current], tail, records, unsealed: Vec::new(), checksum: None })
 }
 
-/// Builds the state. If it was read from an image, also returns the first location after that image.
+/// Builds the state. If the state was read from an index image, also returns the location of the first row after that image.
 fn load(
     files: &RowFiles,
     images: &ImageFiles,

@@ -22,14 +22,14 @@ const RECEIVED: &str = ".received";
 
 /// Suffix of the old rows' directory while a received store replaces it.
 const REPLACED: &str = ".replaced";
-/// The suffix that earlier releases use instead of `REPLACED`. Operators also use it for their own copies, so such a
-/// directory is never removed.
+/// The suffix that earlier releases use instead of `REPLACED`. Operators also use this suffix for their own copies, so a
+/// directory with it is never removed.
 const REPLACED_EARLIER: &str = ".old";
 
 pub struct Receiver {
     options: Options,
     speed: WriteSpeed,
-    /// Directory that the store is written to. No other receiver has the same one.
+    /// Directory that the store is written to. Each receiver has its own.
     new: PathBuf,
     next: Header,
     /// The file that rows go to.
@@ -57,7 +57,7 @@ impl Receiver {
         })
     }
 
-    /// Adds rows, which keep their locations, and records.
+    /// Adds the rows and records of a batch. The rows keep their locations.
     pub fn add(&mut self, batch: &Batch) -> Result<(), OpenError> {
         self.records.extend_from_slice(&batch.records);
         let added = batch.rows.iter().try_for_each(|row| self.add_row(&row.into()));
@@ -150,10 +150,10 @@ impl Drop for Receiver {
     fn drop(&mut self) {
         let dir = std::mem::take(&mut self.new);
         if self.speed == WriteSpeed::Full {
-            // If this fails, the next start removes it.
+            // If this fails, the next start removes the directory.
             remove(&dir).ok();
         } else if disk().exists(&dir) {
-            // If no thread can be started, the next start removes it.
+            // If no thread can be started, the next start removes the directory.
             std::thread::Builder::new().name("kine-discard".into()).spawn(move || discard(&dir)).ok();
         }
     }
@@ -285,7 +285,7 @@ mod tests {
         // A crash in the middle of `replace` leaves the old rows.
         std::fs::rename(&options.dir, beside(&options.dir, REPLACED)).unwrap();
         assert_eq!(index(), 9);
-        // An operator's copy stays.
+        // A copy that an operator has made must not be removed.
         std::fs::create_dir(beside(&options.dir, ".old")).unwrap();
         assert_eq!(index(), 9);
         assert!(beside(&options.dir, ".old").exists());

@@ -25,9 +25,9 @@ pub struct Recovered {
     pub segments: Vec<Arc<Segment>>,
     pub tail: Tail,
     pub records: Vec<Record>,
-    /// Complete files without a table.
+    /// Files that are fully written, but whose table of rows has not been appended yet.
     pub unsealed: Vec<(Arc<Segment>, Commit)>,
-    /// The checksum of the link after the last batch, if it was stored.
+    /// The checksum of the history up to the last batch, if the checksum was stored.
     pub checksum: Option<u32>,
 }
 
@@ -108,7 +108,7 @@ fn scan(segment: &Segment) -> io::Result<Option<Scan>> {
     loop {
         let offset = scanner.offset;
         match scanner.next()? {
-            // A row that does not belong into this file is damage, too.
+            // A row whose location is outside this file's range counts as damage, too.
             Some((Stored::Row(row), _)) if !spans(row.version.location) => break,
             Some((Stored::Row(row), _)) => rows.push((row.version, offset)),
             Some((Stored::Stored(record), _)) => stored.push(Ok(record)),
@@ -193,7 +193,7 @@ pub fn recover(dir: &Path, needed: u64) -> Result<Option<Recovered>, OpenError> 
     if !last.is_sealed.load(Ordering::Acquire) {
         cut(&last)?;
     }
-    // An older release may have stored batches since, without their checksum.
+    // An older release may have stored more batches since this checksum was written, without updating the checksum.
     let checksum = scan.records.get(&(Bucket::Meta as i64, CHECKSUM.to_vec()));
     let checksum = checksum
         .and_then(|value| value.strip_prefix(&scan.last.applied.index.to_be_bytes())?.try_into().ok());
@@ -227,7 +227,7 @@ pub fn end(dir: &Path) -> Option<(Commit, Vec<Record>)> {
     Some((scan.last, records.ok()?.into_iter().flatten().collect()))
 }
 
-/// True if the directory contains only its first file, without any bytes: a first start was interrupted.
+/// True if the directory contains only its first file, and that file is empty. That means that a first start was interrupted.
 pub fn is_only_begun(dir: &Path) -> bool {
     let is_first = |entry: io::Result<std::fs::DirEntry>| {
         entry.is_ok_and(|entry| {
@@ -237,14 +237,14 @@ pub fn is_only_begun(dir: &Path) -> bool {
     std::fs::read_dir(dir).is_ok_and(|mut entries| entries.all(is_first))
 }
 
-/// Files after the last complete one.
+/// The files that follow the last complete file.
 struct Followed {
     /// All usable files except the last one, each with its last commit.
     unsealed: Vec<(Arc<Segment>, Commit)>,
     last: Option<(Arc<Segment>, Scan)>,
-    /// The file with the first record that is missing.
+    /// The file in which the first record is missing or damaged.
     torn: Option<PathBuf>,
-    /// Files after that record.
+    /// The files that follow `torn`.
     superfluous: Vec<PathBuf>,
 }
 

@@ -1,9 +1,9 @@
-//! Frees the space of dead rows: the live rows of neighbouring files that are mostly dead are copied into one new file, which
-//! replaces those files.
+//! Frees the space of dead rows, which compaction has made unnecessary. The live rows of neighbouring files that are mostly dead
+//! are copied into one new file, which replaces those files.
 //!
 //! No deleted key may reappear when a start has to read all rows. So a dead tombstone is dropped only when no older file has
 //! dead values any more, or together with those values. A row is marked as dead only after the record that made it dead (a
-//! compaction, or the id of an image) was written. That record is made durable before the row is dropped.
+//! compaction, or the id of an index image) was written. That record is made durable before the row is dropped.
 
 use super::Options;
 use super::disk::disk;
@@ -31,15 +31,16 @@ use std::time::{Duration, Instant};
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Rows copied at a time.
 const ROWS_MAX: Threshold = Threshold::new(256, 4);
-/// Dead tombstones that wait for older files may take up one part in this many of the store. Above that, the oldest file
-/// with dead values is rewritten, even if it has only a few.
+/// Dead tombstones must stay while older files have dead values. They may take up 1/N of the store, where N is this number.
+/// Above that, the oldest file with dead values is rewritten, even if it has only a few.
 const TOMBSTONES_SHARE: u64 = 16;
-/// Files of old objects fill with dead rows slowly, so a large store would grow for hours until they are half dead. They
-/// are rewritten early while dead rows take up more than one part in this many of the store, and more than the size of
-/// [`DEAD_FILES_MIN`] files.
+/// Files with old objects collect dead rows slowly, so a large store would grow for hours before half of such a file is dead.
+/// These files are therefore rewritten early while dead rows take up more than 1/N of the store, where N is this number, and more
+/// than the size of [`DEAD_FILES_MIN`] files.
 const DEAD_SHARE: u64 = 10;
 const DEAD_FILES_MIN: u64 = 2;
-/// Early rewrites copy at most one byte for this many that clients write, and at most [`EARLY_FILES_MAX`] files in a row.
+/// Early rewrites copy at most 1/N of the bytes that clients write, where N is this number, and at most [`EARLY_FILES_MAX`]
+/// files in a row.
 const EARLY_SHARE: u64 = 2;
 const EARLY_FILES_MAX: u64 = 2;
 
@@ -50,7 +51,7 @@ pub struct Rewriter {
 }
 
 struct Shared {
-    /// Locked by the thread that rewrites files: the one in the background, or the caller of `rewrite_all`.
+    /// Locked by the thread that rewrites files: either the background thread or the caller of `rewrite_all`.
     task: Mutex<Task>,
     /// True while the caller of `rewrite_all` wants the task, so that the background thread pauses.
     is_wanted: AtomicBool,
@@ -68,7 +69,7 @@ enum Request {
 
 impl Asker {
     pub fn ask(&self) {
-        // A full channel means that a request waits already.
+        // If the channel is full, a request is waiting already.
         self.0.try_send(Request::Look).ok();
     }
 }
@@ -110,8 +111,8 @@ impl Rewriter {
         self.asker.clone()
     }
 
-    /// Connects the rewriter to the sync thread's progress. A file is rewritten only once a later file begins with durable
-    /// records.
+    /// Connects the rewriter to the sync thread's progress. A file is rewritten only once the copy of the store's records at the
+    /// start of a later file is durable.
     pub fn follow(&self, progress: Arc<Progress>) {
         assert!(self.shared.progress.set(progress).is_ok(), "there is one writer");
     }
@@ -189,7 +190,7 @@ struct Task {
     files: Arc<RowFiles>,
     fsync: bool,
     file_bytes: u64,
-    /// The state at the start. It is kept until the rows that it does not list have been marked as dead.
+    /// The state from the start of the process. It is kept until all rows that it does not list have been marked as dead.
     unmarked: Option<State>,
     /// Files that were replaced and are still on the disk, the oldest first.
     replaced: VecDeque<PathBuf>,
@@ -197,7 +198,7 @@ struct Task {
     allowance: Allowance,
 }
 
-/// The bytes that early rewrites may copy.
+/// The number of bytes that may be copied by early rewrites, which are those of files that are less than half dead.
 #[derive(Default)]
 struct Allowance {
     bytes: u64,
@@ -206,7 +207,7 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Deducts `bytes` from the allowance, which grows with each file that clients fill. Returns false if it is too small.
+    /// Deducts `bytes` from the allowance, which grows with each file that clients fill. Returns false if the allowance is too small.
     fn take(&mut self, bytes: u64, newest: u64, file_bytes: u64) -> bool {
         let filled = self.sequence.replace(newest).map_or(0, |known| newest.saturating_sub(known));
         self.bytes = (self.bytes + filled * file_bytes / EARLY_SHARE).min(EARLY_FILES_MAX * file_bytes);
@@ -224,7 +225,7 @@ struct Run {
 impl Run {
     /// Returns, for each file, the byte ranges of the rows to copy.
     ///
-    /// The sweep keeps marking rows as dead meanwhile, always a value before its tombstone. So the marks are read in the
+    /// The driver keeps marking compacted rows as dead meanwhile, always a value before its tombstone. So the marks are read in the
     /// opposite order, from the newest file to the oldest: if a tombstone is seen as dead, the values before it are seen as
     /// dead too.
     fn kept(&self) -> Vec<Vec<Range<u64>>> {
@@ -259,8 +260,8 @@ impl Task {
             usage.dead_values + if is_clean_before(at) { usage.dead_tombstones } else { 0 }
         };
         let is_worthwhile = |at: usize| match goal {
-            // A file without rows can always go. It has only records, such as leases, and later files repeat those that still
-            // apply.
+            // A file without rows can always be removed. It has only records, such as leases, and later files repeat the records
+            // that still apply.
             _ if complete[at].1 == Usage::default() => true,
             Goal::Worthwhile => gain(at) > 0 && gain(at) >= complete[at].1.live,
             Goal::All => gain(at) > 0,
@@ -354,7 +355,7 @@ impl Task {
             }
         }
         let replaces = run.segments[run.segments.len() - 1].header.sequence;
-        // The commit can be empty, because a start takes the log position from the store's last file.
+        // The commit record can be empty, because a start takes the log position from the store's last file.
         let mut new = filler.finish(Commit::default(), replaces, self.fsync)?;
         disk().rename(&new.path, &first.path)?;
         self.sync_name(&first.path)?;
@@ -362,8 +363,8 @@ impl Task {
         Ok(new)
     }
 
-    /// Replaces the old files with the new file in the readers' list. Rows that died during the rewrite are marked in the new
-    /// file too.
+    /// Replaces the old files with the new file in the readers' list. Rows that were marked as dead during the rewrite are marked
+    /// in the new file too.
     fn exchange(&self, run: &Run, new: Option<&Arc<Segment>>) {
         let mut segments = self.files.write();
         let sequence = run.segments[0].header.sequence;

@@ -119,8 +119,8 @@ impl Segment {
         })
     }
 
-    /// Byte ranges of up to `rows_max` live rows, starting at location `from`. Stops after the row that reaches `bytes_max` in
-    /// total.
+    /// Byte ranges of up to `rows_max` live rows, starting at location `from`. Stops after the row with which the total size
+    /// reaches `bytes_max`.
     pub fn live_from(&self, from: Location, rows_max: usize, bytes_max: u64) -> Vec<Range<u64>> {
         let delta = from.saturating_sub(self.header.first);
         self.read(|table| {

@@ -1,8 +1,8 @@
 //! Makes rows durable in the background, while the log still has them.
 //!
-//! The thread appends a file's table only after all records of the file are durable. So a table proves that nothing before it
-//! is missing. A failed sync stops the process. If there is no space for a table, it is written later. Until then nothing after
-//! it counts as durable, and the log keeps those entries.
+//! The thread appends a file's table of rows only after all records of the file are durable. So a table proves that no record
+//! before it is missing. A failed sync stops the process. If there is no space for a table, the table is written later. Until
+//! then, no later data counts as durable, and the log keeps the entries of that data.
 
 use super::disk::{File, disk};
 use super::segment::Segment;
@@ -19,10 +19,11 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Bytes that are written out at a time. A write of the log, for which clients wait, queues behind at most this much data.
+/// The number of bytes that are written to the disk at a time. A write to the raft log, for which clients wait, then queues
+/// behind at most this much data.
 const PART_BYTES: u64 = 256 << 10;
-/// Pause after each part, unless more requests are waiting. Without it, a sync of the log would wait for many parts in the
-/// disk's cache.
+/// Pause after each part, unless more requests are waiting. Without the pause, a sync of the raft log would wait for many parts
+/// in the disk's cache.
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// Capacity of the request queue. When it is full, the writer waits for the disk.
@@ -45,7 +46,8 @@ pub enum Request {
 pub struct Progress {
     /// The last log index whose effects survive a power cut.
     pub applied: AtomicU64,
-    /// Sequence number of the newest file that begins with durable records. The records in older files are no longer needed.
+    /// Sequence number of the newest file whose initial copy of the store's records is durable. The records in older files are no
+    /// longer needed.
     pub sequence: AtomicU64,
 }
 
@@ -54,7 +56,7 @@ pub struct Syncer {
     /// Setting this to `None` ends the thread.
     requests: Option<SyncSender<Request>>,
     thread: Option<JoinHandle<()>>,
-    /// On a simulated disk without threads, the requests that the next call of `wait` runs.
+    /// The requests that the next call of `wait` runs. This is used only on a simulated disk, which has no threads.
     deferred: Mutex<Vec<Request>>,
 }
 
@@ -193,7 +195,7 @@ impl Syncing {
         self.written = (segment.header.sequence, end);
         let Some(commit) = complete else { return Ok(()) };
         segment.seal(commit, segment.header.sequence, self.fsync).inspect_err(|_| {
-            // Frees the space of a partly written table. If this fails, the next start cuts it off.
+            // Free the space of a partly written table. If this fails, the next start truncates the file.
             segment.file.set_len(end).ok();
         })
     }

@@ -1,8 +1,8 @@
 //! The table of a row file, in memory: where each row is, and which rows are dead.
 //!
-//! Invariants: entries ascend by location and by offset. Each byte from the first row on is attributed to the row that it
-//! belongs to or follows, so `usage` adds up to those bytes. The table describes what is on disk, so it keeps dead rows until
-//! the file is rewritten.
+//! Invariants: entries ascend by location and by offset. Each byte from the first row on is counted for one row: the row that
+//! contains the byte, or else the row before it. So `usage` adds up to all those bytes. The table describes what is on disk, so
+//! it keeps dead rows until the file is rewritten.
 
 use crate::backend::files::row_format::{ALIGNMENT, HEADER_BYTES, Trailer};
 use crate::batch::{Location, Version};
@@ -117,7 +117,7 @@ impl Table {
         self.end = end;
     }
 
-    /// Returns the index of the entry with this `delta`. Locations are nearly dense, so the index `delta` is tried first.
+    /// Returns the index of the entry with this `delta`. A file's locations have few gaps, so the index `delta` is tried first.
     pub fn find(&self, delta: u32) -> Option<usize> {
         let guess = (delta as usize).min(self.entries.len().checked_sub(1)?);
         if self.entries[guess].delta == delta {

@@ -1,4 +1,4 @@
-//! The driver's access to row files: appends final batches, and marks rows as dead.
+//! The driver's access to row files: appends the batches that raft has committed, and marks rows as dead.
 //!
 //! Invariant: each file begins with all records of the store and ends with a commit. So a start needs only the newest file
 //! whose beginning is intact, and the tables of the files before it.
@@ -25,17 +25,17 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Bytes after which the rows are synced, so that the log can purge their entries.
+/// The rows are synced after this many bytes have been written, so that the log can purge their entries.
 const SYNC_BYTES: Threshold = Threshold::new(8 << 20, 8 << 10);
 /// Size to which the write buffer shrinks after a large batch.
 const BUFFER_BYTES_KEPT: usize = 1 << 20;
-/// Written to find out whether a full disk has space again.
+/// The number of bytes that are written to find out whether a full disk has space again.
 const PROBE_BYTES: usize = 64 << 10;
 /// If the next file cannot be created, the writer tries again after the last file has grown by this much.
 const OVERRUN_BYTES: u64 = 1 << 20;
 
 /// Key of a record that only the row files have. Its value is the index of a log entry (8 bytes) and the checksum of the
-/// link after that entry (4 bytes), both big endian.
+/// history up to that entry (4 bytes), both big endian.
 pub const CHECKSUM: &[u8] = b"link";
 
 pub struct RowWriter {
@@ -96,20 +96,20 @@ impl RowWriter {
         }
     }
 
-    /// Begins the next file if the last one is complete. `records` are those of the state after the last batch.
+    /// Begins the next file if the last file is complete. `records` returns the store's records as of the last batch.
     pub fn rotate(&mut self, records: impl FnOnce() -> Vec<Record>) -> Result<(), CommitError> {
         FILE_BYTES.note(self.offset);
         if self.offset >= self.complete_at { self.begin_file(&records()) } else { Ok(()) }
     }
 
-    /// Begins the next file if the last one has dead rows, which `defragment` removes only from complete files.
+    /// Begins the next file if the last file has dead rows, because `defragment` removes dead rows only from complete files.
     pub fn set_garbage_apart(&mut self, records: impl FnOnce() -> Vec<Record>) -> Result<(), CommitError> {
         let usage = self.current.read(|table| table.usage);
         if usage.dead_values + usage.dead_tombstones > 0 { self.begin_file(&records()) } else { Ok(()) }
     }
 
-    /// Stores batches that are final in the log. They can be lost in a power cut until `synced` has reached them. `checksum` is
-    /// the checksum of the link after the last batch.
+    /// Stores batches that raft has committed. A power cut can remove them from the row files until `synced` has reached their
+    /// index. `checksum` is the checksum of the history up to the last batch.
     pub fn store(
         &mut self,
         batches: &[Arc<Batch>],
@@ -155,7 +155,7 @@ impl RowWriter {
     ) -> Result<(), CommitError> {
         row_format::put_commit(&mut self.buffer, self.current.seed, commit);
         if let Err(error) = self.current.file.write_all_at(&self.buffer, self.offset) {
-            // The part that was written must not be taken for records later.
+            // Cut off the bytes that were written, so that they are not mistaken for records later.
             self.current.file.set_len(self.offset).map_err(failed)?;
             return Err(failed(error));
         }

@@ -26,7 +26,7 @@ pub(super) fn service(file: &Path, name: &str) -> Result<Vec<(String, String)>, 
 }
 
 /// Finds the password for a host in a text with lines `host:port:database:user:password`. A host without a line gets the
-/// password of the first host, as in kine's driver.
+/// password of the endpoint's first host, as in the Go kine's PostgreSQL driver.
 pub fn listed_password(text: &str, settings: &Settings, host: &Host) -> Option<String> {
     [host, &settings.hosts[0]].into_iter().find_map(|host| {
         let (name, port) = match host {

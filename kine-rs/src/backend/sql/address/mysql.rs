@@ -1,5 +1,5 @@
 //! Parses `mysql://` endpoints, with the same meaning as in kine and its driver, go-sql-driver/mysql. A parameter that the
-//! driver does not know is set as a session variable, which the server refuses if it does not know the name either.
+//! driver does not know is set as a session variable. The server refuses the variable if it does not know the name either.
 
 use super::settings::{
     AddressError, Check, DATABASE_DEFAULT, Encryption, FENCED_FAILOVER, Host, Identity, MYSQL_SESSION,
@@ -89,8 +89,7 @@ impl<'a> Parts<'a> {
         let (server, rest) = (&text[..slash], &text[slash + 1..]);
         let (login, network) = server.rsplit_once('@').unwrap_or(("", server));
         let (database, query) = rest.split_once('?').unwrap_or((rest, ""));
-        // If the login continues after the slash, the slash is part of the password, and the endpoint lacks the slash
-        // before the database.
+        // If an `@` follows the slash, the slash is part of the password, and the endpoint lacks the slash before the database name.
         let has_at = rest.split(PASSWORD_FILE).next().is_some_and(|before_file| before_file.contains('@'));
         let is_login_over = !has_at || (network.ends_with(')') && !rest.contains("@tcp("));
         Some(Parts { login, host: host(network).filter(|_| is_login_over)?, database, query })
@@ -120,7 +119,7 @@ fn socket(path: &str) -> Host {
     Host::Unix { path: path.into(), port: PORT_DEFAULT }
 }
 
-/// Applies the parameters; returns those that only MySQL has.
+/// Applies the query parameters to `settings`, and returns the parameters that only MySQL has.
 fn apply(query: &str, settings: &mut Settings) -> Result<Mysql, AddressError> {
     let (mut mysql, mut may_be_plain) = (Mysql::default(), false);
     let parameters: Vec<_> = url::form_urlencoded::parse(query.as_bytes()).collect();
@@ -158,8 +157,8 @@ fn apply(query: &str, settings: &mut Settings) -> Result<Mysql, AddressError> {
                 let pairs = value.split(',').map(|pair| pair.split_once(':').unwrap_or((pair, "")));
                 mysql.attributes = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
             }
-            // These need no action. The datastore uses no time values, column names, row counts or local files, and it always
-            // behaves as if the last four were set.
+            // These parameters need no action. The datastore uses no time values, column names, row counts or local files. It always
+            // behaves as if the last four parameters were set.
             "parseTime" | "columnsWithAlias" | "clientFoundRows" | "allowAllFiles" | "multiStatements"
             | "interpolateParams" | "rejectReadOnly" | "checkConnLiveness" => drop(flag()?),
             "loc" | "timeTruncate" => {}
@@ -185,7 +184,7 @@ fn tls(value: &str) -> Option<(Mode, Check)> {
     }
 }
 
-/// Reason why a parameter changes nothing.
+/// The reason why the datastore ignores this parameter, if it does.
 fn reason_against(name: &str) -> Option<&'static str> {
     let mut ours = MYSQL_SESSION.iter().chain(MYSQL_SESSION_IF_KNOWN).map(|(name, _)| *name);
     match name {
@@ -198,7 +197,7 @@ fn reason_against(name: &str) -> Option<&'static str> {
     }
 }
 
-/// A variable of the session, with its value as a literal.
+/// Converts a parameter to the name of a session variable and its value as an SQL literal.
 fn variable(name: &str, value: &str) -> Result<(String, String), AddressError> {
     let unsupported = |instead| Err(AddressError::Unsupported { name: name.to_owned(), instead });
     let has = |words: &[&str]| words.iter().any(|word| name.to_lowercase().contains(word));

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use url::ParseError;
 
-/// kine's default.
+/// The endpoint that kine uses by default.
 const ENDPOINT_DEFAULT: &str = "postgres:postgres@localhost/";
 const PORT_DEFAULT: u16 = 5432;
 const VARIABLES: &[(&str, &str)] = &[
@@ -44,8 +44,8 @@ const VARIABLES: &[(&str, &str)] = &[
     ("PGCHANNELBINDING", "channel_binding"),
     ("PGREQUIREAUTH", "require_auth"),
 ];
-/// Parameters whose values often contain an `@`. In any other parameter, an `@` is taken for the end of an unencoded
-/// password.
+/// Parameters whose values often contain an `@`. In any other parameter, an `@` is assumed to be the end of a password
+/// that was not percent-encoded.
 const MAY_HAVE_AT: &[&str] = &[
     "user",
     "password",
@@ -86,7 +86,7 @@ pub(super) fn parse(rest: &str, tls: &Tls, environment: Environment<'_>) -> Resu
     let mut unused = Vec::new();
     let settings = Settings {
         hosts: hosts(&mut parameters)?,
-        // sqlx finds the name of this process's user.
+        // The default is the name of this process's user, which sqlx looks up.
         user: (parameters.take("user"))
             .unwrap_or_else(|| PgConnectOptions::new_without_pgpass().get_username().to_owned()),
         password: choose_password(&mut parameters, password, &home),
@@ -117,11 +117,12 @@ struct Url {
     parameters: Parameters,
     /// The password before the `@` of the host. It need not be UTF-8.
     password: Vec<u8>,
-    /// Names of the parameters that follow a password parameter. They may be the rest of a password with an unencoded `&`.
+    /// Names of the parameters that follow a password parameter. Such a name may be the rest of a password that contains an
+    /// unencoded `&`.
     hidden: Vec<String>,
     /// The position of the password before the host.
     in_login: Option<Range<usize>>,
-    /// The position of the value of the first password parameter and of the parameters after it.
+    /// The position of the first password parameter's value, up to the end of the parameters that follow it.
     in_query: Option<Range<usize>>,
 }
 
@@ -229,7 +230,8 @@ impl Parameters {
         })
     }
 
-    /// Adds kine's flags. Returns true if they turn off the check of the server's certificate.
+    /// Adds the parameters that kine's TLS flags stand for. Returns true if the flags turn off the check of the server's
+    /// certificate.
     fn add_flags(&mut self, tls: &Tls) -> bool {
         let files = [("sslrootcert", &tls.ca_file), ("sslcert", &tls.cert_file), ("sslkey", &tls.key_file)];
         for (name, file) in files {
@@ -304,7 +306,7 @@ fn encryption(
         file.iter().for_each(|file| parameters.add(name, file.to_string_lossy().into_owned()));
     }
     let authorities = parameters.take("sslrootcert");
-    // As in PostgreSQL's own clients, `require` checks the server's certificate if an authority is given.
+    // As in PostgreSQL's own clients, `sslmode=require` checks the server's certificate if a CA is given.
     let if_given = if authorities.is_some() && !skips_check { Check::Authority } else { Check::Nothing };
     let modes = [
         ("disable", (Mode::Disable, Check::Nothing)),
@@ -355,7 +357,7 @@ fn protocol(
         ("require", ChannelBinding::Require),
     ];
     let channel_binding = parameters.choose("channel_binding", &bindings)?.unwrap_or(ChannelBinding::Prefer);
-    // The modes of pgx. All but the first avoid named statements, so that they work through a pooler.
+    // The query modes of pgx. All modes but the first avoid named statements, so that they work through a connection pooler.
     let modes = [
         ("cache_statement", Some(false)),
         ("cache_describe", None),
@@ -381,7 +383,7 @@ fn protocol(
     Ok(Postgres { startup, is_pooled, methods, channel_binding, minor_version })
 }
 
-/// Reason why a parameter changes nothing.
+/// Returns the reason why this parameter has no effect here, or `None` if it has an effect.
 fn reason_against(name: &str) -> Option<&'static str> {
     match name {
         "krbsrvname" | "krbspn" => Some("logins with Kerberos are not supported"),
@@ -393,7 +395,7 @@ fn reason_against(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The methods that `require_auth` allows: those that it lists, or all but those that it lists with `!`.
+/// The login methods that `require_auth` allows: the methods in its list, or all except the methods listed with `!`.
 fn methods(list: Option<String>) -> Result<Vec<&'static str>, AddressError> {
     let Some(list) = list else { return Ok(METHODS.to_vec()) };
     let is_negated = list.trim_start().starts_with('!');
@@ -402,7 +404,13 @@ fn methods(list: Option<String>) -> Result<Vec<&'static str>, AddressError> {
         name.filter(|name| METHODS.contains(name))
     });
     let listed: Vec<&str> = listed.collect::<Option<_>>().ok_or_else(|| {
-        invalid("require_auth", &format!("it must list some of {}, with a ! before either every method or no method", METHODS.join(", ")))
+        invalid(
+            "require_auth",
+            &format!(
+                "it must list some of {}, with a ! before either every method or no method",
+                METHODS.join(", ")
+            ),
+        )
     })?;
     Ok(METHODS.iter().copied().filter(|method| listed.contains(method) != is_negated).collect())
 }

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// kine's default.
+/// The database name that kine uses by default.
 pub(super) const DATABASE_DEFAULT: &str = "kubernetes";
-/// Parameter that kine does not have: the file with the password.
+/// The parameter that names a file with the password. kine does not have this parameter.
 pub(super) const PASSWORD_FILE: &str = "password_file";
 pub(super) const FENCED_FAILOVER: &str = "fenced_failover";
 pub(super) const SET_BY_US: &str = "the datastore sets this parameter itself";
@@ -58,10 +58,10 @@ pub struct Settings {
     pub encryption: Encryption,
     /// Time limit for a login at one IP address.
     pub connect_max: Option<Duration>,
-    /// The operator vouches that a former primary never takes writes again, so commits that are missing are lost for good.
+    /// The operator promises that a former primary never accepts writes again, so missing commits are lost permanently.
     pub has_fenced_failover: bool,
     pub protocol: Protocol,
-    /// Parameters that change nothing, each with the reason.
+    /// Parameters that have no effect here, each with the reason.
     pub unused: Vec<(String, &'static str)>,
     /// Words that are removed from a server's message, because they may be the rest of a password.
     pub hidden: Vec<String>,
@@ -100,8 +100,8 @@ pub enum Password {
     /// The password itself, which is empty if none was given.
     Given(Vec<u8>),
     File(PathBuf),
-    /// A file in the format of `~/.pgpass`. `is_named` is true if the endpoint or an environment variable gave the path. A
-    /// login error then mentions it if the file cannot be read.
+    /// A file in the format of `~/.pgpass`. `is_named` is true if the endpoint or an environment variable gave the path. In
+    /// that case, if the file cannot be read, the error of a failed login says so.
     Listed {
         file: PathBuf,
         is_named: bool,
@@ -116,7 +116,7 @@ pub struct Encryption {
     pub identity: Option<Identity>,
     /// Send the host's name in the handshake (SNI).
     pub sends_name: bool,
-    /// Begin the handshake without asking PostgreSQL first.
+    /// Begin the TLS handshake at once, without first asking PostgreSQL whether it supports TLS.
     pub is_direct: bool,
 }
 
@@ -167,7 +167,7 @@ pub enum Protocol {
 pub struct Postgres {
     /// Settings of the session, sent with the login.
     pub startup: Vec<(String, String)>,
-    /// True if connections go through a pooler. `None` means that logins detect this.
+    /// True if connections go through a pooler. `None` means that this is detected at login.
     pub is_pooled: Option<bool>,
     /// Ways to log in that the server may ask for, by their names in `require_auth`.
     pub methods: Vec<&'static str>,
@@ -193,18 +193,19 @@ pub struct Mysql {
     pub attributes: Vec<(String, String)>,
     pub allows_cleartext: bool,
     pub refuses_native: bool,
-    /// The operator vouches that all processes use the same node of a cluster with several primaries.
+    /// The operator promises that all processes use the same server of a database cluster with several primaries.
     pub has_single_primary: bool,
 }
 
 /// Settings for every PostgreSQL session, as far as the server knows them. They override values from the endpoint, the role
-/// and the server.
+/// and the server. Their purposes are:
 ///
-/// A process that is paused while it holds the lock on `kine_head` loses its connection, and with it the lock. The server
-/// waits for a lock no longer than the client waits for the statement. Time limits meant for the database's other users are
-/// turned off, because reading the whole store at the start can take longer. Transactions are only `read committed`,
-/// because a statement after the lock must see everything that was committed before. A row security policy causes an error
-/// instead of hiding rows.
+/// - A process that is paused while it holds the lock on `kine_head` loses its connection, and so loses the lock.
+/// - The server waits for a lock no longer than the client waits for the statement.
+/// - Time limits that are meant for the database's other users are turned off, because reading the whole store at the start
+///   can exceed them.
+/// - Transactions are only `read committed`, because a statement that runs after taking the lock must see all earlier commits.
+/// - A row security policy causes an error instead of hiding rows.
 pub const POSTGRES_SESSION: &[(&str, &str)] = &[
     ("statement_timeout", "0"),
     ("transaction_timeout", "0"),
@@ -219,7 +220,7 @@ pub const POSTGRES_SESSION: &[(&str, &str)] = &[
 ];
 
 /// Like `POSTGRES_SESSION`, for the variables that MySQL and MariaDB both have. They make sure that no limit truncates a
-/// result or refuses a large statement, and that daylight saving time does not move the clock of the leases.
+/// result or refuses a large statement, and that daylight saving time does not shift the clock used for lease deadlines.
 pub const MYSQL_SESSION: &[(&str, &str)] = &[
     ("sql_mode", "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'"),
     ("autocommit", "1"),

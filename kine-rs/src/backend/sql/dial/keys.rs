@@ -13,7 +13,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::path::Path;
 
-/// Header of a key that is encrypted in OpenSSL's traditional way, the only way that pgx reads.
+/// PEM header of a key that is encrypted in OpenSSL's traditional format. pgx reads no other format of encrypted keys.
 const CIPHER_HEADER: &str = "DEK-Info:";
 const DECRYPT: &str = "decrypt it with `openssl pkey`";
 
@@ -42,7 +42,8 @@ pub fn identity(identity: &Identity, provider: &CryptoProvider) -> Result<Certif
             return Err(unusable(file, format!("the key is encrypted; {DECRYPT}")));
         }
         // The parser's error is left out, because it could show a line of the key.
-        _ => PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| unusable(file, "it has no key in PEM format"))?,
+        _ => PrivateKeyDer::from_pem_slice(&bytes)
+            .map_err(|_| unusable(file, "it has no key in PEM format"))?,
     };
     let key = provider.key_provider.load_private_key(key).map_err(|error| unusable(file, error))?;
     let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0])

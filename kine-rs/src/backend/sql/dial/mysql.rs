@@ -11,7 +11,7 @@ use crate::backend::sql::address::settings::Mysql;
 use crate::backend::sql::failure::Cause;
 
 const PROTOCOL_VERSION: u8 = 10;
-/// The largest packet that the protocol has.
+/// The largest packet size that the protocol allows.
 const PACKET_BYTES_MAX: u32 = 1 << 30;
 const UTF8MB4_GENERAL_CI: u8 = 45;
 
@@ -88,7 +88,7 @@ impl Greeting {
     }
 }
 
-/// The fixed beginning of the handshake response. Sent on its own, it asks the server for TLS.
+/// The fixed beginning of the handshake response. If only this part is sent, it is a request for TLS.
 fn fixed_part(capabilities: u32) -> Vec<u8> {
     [&capabilities.to_le_bytes()[..], &PACKET_BYTES_MAX.to_le_bytes(), &[UTF8MB4_GENERAL_CI], &[0; 23]]
         .concat()

@@ -10,7 +10,7 @@ use curve25519_dalek::{EdwardsPoint, Scalar};
 use rustls_pki_types::SubjectPublicKeyInfoDer;
 use rustls_pki_types::pem::PemObject;
 
-/// Length of the nonce of all plugins but ed25519. A zero byte follows it.
+/// Length of the nonce in all plugins except ed25519. A zero byte follows the nonce.
 const NONCE_BYTES: usize = 20;
 /// Messages of `caching_sha2_password`.
 const WANTS_KEY: u8 = 2;

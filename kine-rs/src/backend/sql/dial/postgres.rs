@@ -11,7 +11,7 @@ use postgres_protocol::authentication::sasl::{self, SCRAM_SHA_256, SCRAM_SHA_256
 use tokio::io::AsyncReadExt;
 
 const TLS_REQUEST: u32 = 80_877_103;
-/// Steps of a login that the server sends.
+/// Codes of the authentication messages that the server sends during a login.
 const ACCEPTED: u32 = 0;
 const CLEARTEXT: u32 = 3;
 const MD5: u32 = 5;
@@ -45,7 +45,7 @@ pub async fn log_in(
     }
 }
 
-/// Returns the stream, and the server's certificate if it has TLS.
+/// Returns the stream, and the server's certificate if the stream uses TLS.
 async fn encrypt(mut socket: Stream, offer: Option<Offer<'_>>) -> Result<(Stream, Option<Vec<u8>>), Cause> {
     let Some(offer) = offer else { return Ok((socket, None)) };
     if !offer.connector.is_direct {
@@ -85,7 +85,8 @@ async fn authenticate(
         return Err(no_binding());
     }
     if step != ACCEPTED && login.password.is_empty() {
-        let reason = "the server requires a password, but no password is configured; check the user and the password";
+        let reason =
+            "the server requires a password, but no password is configured; check the user and the password";
         // pg_hba.conf can specify different methods for connections with and without TLS.
         return Err(Cause { depends_on_tls: true, ..Cause::refused(reason) });
     }
@@ -117,7 +118,7 @@ fn choose_binding(
         }
         _ if !offers(SCRAM_SHA_256) => Err(no_method()),
         _ if wish == ChannelBinding::Require => Err(no_binding()),
-        // Tell the server that we support binding, so that it notices if an attacker removed its offer.
+        // Tell the server that we support channel binding, so that it notices if an attacker has removed the server's offer of it.
         Some(_) => Ok((SCRAM_SHA_256, sasl::ChannelBinding::unrequested())),
         None => Ok((SCRAM_SHA_256, sasl::ChannelBinding::unsupported())),
     }

@@ -9,7 +9,7 @@ use crate::backend::sql::address::settings::{
 use crate::backend::sql::failure::{Cause, Kind};
 use std::collections::HashMap;
 
-/// Oldest releases that understand our statements.
+/// Oldest releases of the database servers that understand our statements.
 const POSTGRES_MIN: u32 = 12;
 const MYSQL_MIN: [u32; 2] = [5, 7];
 const MARIADB_MIN: [u32; 2] = [10, 2];
@@ -79,7 +79,7 @@ pub async fn set_up_postgres(stream: &mut Stream) -> Result<(), Cause> {
 pub async fn set_up_mysql(stream: &mut Stream, options: &Mysql, route: Route) -> Result<(), Cause> {
     set_names(stream, options).await?;
     let given = options.variables.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    // Set these before reading the server's variables, because `sql_select_limit` would truncate that list too.
+    // Set our variables before reading the server's variables, because `sql_select_limit` would truncate that list too.
     set(stream, given.chain(MYSQL_SESSION.iter().copied())).await?;
     let names =
         MYSQL_FACTS.iter().chain(MYSQL_READ_ONLY).chain(MYSQL_SESSION_IF_KNOWN.iter().map(|(name, _)| name));
@@ -96,7 +96,8 @@ pub async fn set_up_mysql(stream: &mut Stream, options: &Mysql, route: Route) ->
     }
     mysql::query(stream, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await?;
     if server.is_on("log_bin") && server.value("binlog_format") == "STATEMENT" {
-        // InnoDB can't log writes of READ COMMITTED as statements. Few users have the right to change the format.
+        // InnoDB cannot write changes under READ COMMITTED to a binary log in the statement format. Few users have the right to
+        // change the format.
         set(stream, [("binlog_format", "'ROW'")].into_iter()).await.map_err(|cause| match cause.kind {
             Kind::Refused => Cause::refused("binlog_format is STATEMENT; set binlog_format to ROW or MIXED"),
             _ => cause,
@@ -105,7 +106,7 @@ pub async fn set_up_mysql(stream: &mut Stream, options: &Mysql, route: Route) ->
     Ok(())
 }
 
-/// Sets the session's character set, because the server may have ignored the one in the login.
+/// Sets the session's character set, because the server may have ignored the character set in the login message.
 async fn set_names(stream: &mut Stream, options: &Mysql) -> Result<(), Cause> {
     let collate = options.collation.as_ref().map(|name| format!(" COLLATE '{name}'")).unwrap_or_default();
     // The name of a collation begins with that of its character set.

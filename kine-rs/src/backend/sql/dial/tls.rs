@@ -12,13 +12,13 @@ use std::sync::{Arc, LazyLock};
 use tokio_rustls::TlsConnector;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 
-/// Authorities that this machine trusts.
+/// The CAs that this machine trusts.
 static SYSTEM: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(tls_setup::system_authorities);
 
 pub struct Connector {
     connector: TlsConnector,
     checks_name: bool,
-    /// The handshake begins without asking PostgreSQL first.
+    /// The TLS handshake begins at once, without first asking PostgreSQL whether it supports TLS.
     pub is_direct: bool,
 }
 
@@ -49,7 +49,7 @@ impl Connector {
     }
 }
 
-/// TLS for one attempt to log in, if the server has it.
+/// The TLS settings for one attempt to log in. They are used if the server supports TLS.
 pub struct Offer<'a> {
     pub connector: &'a Connector,
     pub host: &'a Host,

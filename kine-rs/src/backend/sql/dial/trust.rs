@@ -2,11 +2,11 @@
 //!
 //! rustls checks most certificates. But it refuses two kinds that the instructions in both databases' manuals produce: X.509
 //! version 1 certificates, and server certificates that are marked as a CA, as self-signed ones usually are. This module
-//! accepts those as Go does: if they are trusted themselves, or have a chain of valid CAs to a trusted one. In every mode the
-//! server must prove that it has the certificate's key.
+//! accepts these two kinds as Go does: if the certificate itself is trusted, or has a chain of valid CAs to a trusted CA. In every
+//! mode the server must prove that it has the certificate's key.
 //!
-//! `tls_setup::verifier` is not used, because it cannot check that proof for version 1. The verifier for raft members is also
-//! separate: it follows no chain for these two kinds, and sharing this code would make it accept more certificates.
+//! `tls_setup::verifier` is not used, because it cannot check that proof for version 1 certificates. The verifier for raft members
+//! is also separate: it follows no chain for these two kinds, and sharing this code would make it accept more certificates.
 
 use crate::backend::sql::address::settings::Check;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -77,7 +77,7 @@ impl Verifier {
         }
     }
 
-    /// `below` is the number of authorities between the issuer and the server.
+    /// `below` is the number of CAs in the chain between the issuer and the server's certificate.
     fn has_issued(
         &self,
         issuer: &X509Certificate<'_>,
@@ -119,7 +119,7 @@ impl ServerCertVerifier for Verifier {
             self.check_authority(der, intermediates, now)?;
         }
         if self.check == Check::AuthorityAndName {
-            // Names are in an extension, which only version 3 has.
+            // Host names are in an extension, and only version 3 certificates have extensions.
             if parse(der)?.version() != X509Version::V3 {
                 return Err(CertificateError::NotValidForName.into());
             }
@@ -210,7 +210,7 @@ mod tests {
 
     type Made = CertifiedIssuer<'static, KeyPair>;
 
-    /// A certificate that is marked as an authority.
+    /// Makes a certificate that is marked as a CA.
     fn make(name: &str, issuer: Option<&Made>, change: impl FnOnce(&mut CertificateParams)) -> Made {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);

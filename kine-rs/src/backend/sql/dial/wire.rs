@@ -16,7 +16,7 @@ pub type Stream = Box<dyn Duplex>;
 
 pub struct Login<'a> {
     pub user: &'a str,
-    /// Empty if there is none.
+    /// Empty if there is no password.
     pub password: &'a [u8],
     pub database: &'a str,
 }
@@ -123,7 +123,7 @@ pub mod postgres {
 pub mod mysql {
     use super::*;
 
-    /// First bytes of packets.
+    /// The first byte of a packet, which gives the packet's kind.
     pub const OK: u8 = 0;
     pub const MORE_DATA: u8 = 1;
     const QUERY: u8 = 3;
@@ -132,7 +132,7 @@ pub mod mysql {
     pub const END: u8 = 0xfe;
     pub const ERROR: u8 = 0xff;
 
-    /// Capabilities.
+    /// Capability flags of the handshake.
     pub const LONG_PASSWORD: u32 = 1;
     pub const CONNECT_WITH_DB: u32 = 1 << 3;
     const PROTOCOL_41: u32 = 1 << 9;
@@ -185,7 +185,7 @@ pub mod mysql {
         if receive(stream).await?.1.first() == Some(&OK) {
             return Ok(rows);
         }
-        // The descriptions of the columns.
+        // Skip the descriptions of the columns.
         while receive(stream).await?.1.first() != Some(&END) {}
         loop {
             match receive(stream).await?.1 {

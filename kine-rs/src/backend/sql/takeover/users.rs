@@ -1,6 +1,6 @@
-//! Finding out whether a Go kine still uses its table. The method needs no right to see the sessions of other logins.
+//! Finding out whether a Go kine still uses its table. The method works without the right to see other users' sessions.
 //!
-//! A kine reads its table every second, even when it is idle. On PostgreSQL we lock the table, and any login can see who waits
+//! A kine reads its table every second, even when it is idle. On PostgreSQL we lock the table, and any user can see who waits
 //! for that lock. On MySQL we make the server close the table, and check whether it is opened again.
 
 use crate::backend::files::go_kine::TABLE;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const QUIET_MIN: Duration = Duration::from_secs(3);
 /// How long to wait for a kine that is being stopped.
 const LEAVES_WITHIN: Duration = Duration::from_secs(8);
-/// Pause after a kine was found, in which it can use its table before the next check.
+/// Pause between two checks after a kine was found. During the pause, the kine can use its table.
 const UNDISTURBED: Duration = Duration::from_millis(300);
 
 /// Returns when no kine uses the table. In PostgreSQL no other session can use it from then on, until the transaction ends.
@@ -32,10 +32,14 @@ pub async fn wait_until_gone(connection: &mut Connection, address: &Address) -> 
 }
 
 pub fn in_use(address: &Address, sign: &str) -> Failure {
-    Failure::refused(address, format!("a Go kine uses it ({sign}); stop the Go kine everywhere and start again"))
+    Failure::refused(
+        address,
+        format!("a Go kine uses it ({sign}); stop the Go kine everywhere and start again"),
+    )
 }
 
-/// Watches the table for `QUIET_MIN`. Returns a description of the first users that appear, or `None` if there were none.
+/// Watches the table for `QUIET_MIN`. Returns a description of the first users of the table that appear, or `None` if nobody
+/// uses it.
 async fn watch(connection: &mut Connection, address: &Address) -> Result<Option<String>, Failure> {
     let is_postgres = connection.is_postgres();
     let begin = if is_postgres {
@@ -71,7 +75,7 @@ async fn watch(connection: &mut Connection, address: &Address) -> Result<Option<
 /// Logins and hosts of the sessions that may be a kine's.
 async fn sessions(connection: &mut Connection) -> Result<BTreeSet<String>, Error> {
     let sessions = if connection.is_postgres() {
-        // Without this, a transaction keeps seeing the list of sessions from its first query.
+        // Without this call, a transaction keeps seeing the list of sessions as it was at its first query.
         connection.run("SELECT pg_stat_clear_snapshot()".to_owned()).await?;
         // `usename IS NOT NULL` excludes autovacuum, which has no user.
         "SELECT CONCAT(usename, ' at ' || HOST(client_addr)) FROM pg_locks JOIN pg_stat_activity USING (pid)

@@ -1,4 +1,4 @@
-//! Absorbs the batches of other processes, and reloads the whole store when that is not possible.
+//! Applies the batches of other processes to the state ("absorbs" them), and reloads the whole store when that is not possible.
 
 use super::Session;
 use crate::backend::interface::Event;
@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 /// Batches that are absorbed at a time.
 const BATCHES_MAX: Threshold = Threshold::new(64, 4);
-/// If catching up takes longer than this, the process publishes what it has. It does not take a turn then, because it could
-/// not use the turn.
+/// If catching up takes longer than this, the process publishes the batches that it has so far. It then does not take a turn
+/// (see `turn`), because it could not use the turn.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 /// Query for the batches from a given number on. The last column says whether the server is read-only.
@@ -32,7 +32,7 @@ macro_rules! batches {
     };
 }
 
-/// Reason why a turn can't continue.
+/// Reason why the driver's turn cannot continue.
 pub enum Trouble {
     Failure(Failure),
     /// Batches or rows that this process has not absorbed yet were already deleted.
@@ -47,13 +47,13 @@ impl From<Failure> for Trouble {
     }
 }
 
-/// A batch's place, and its encoded content without the rows.
+/// The head of a batch: its `Place`, and its encoded content without the rows.
 type Head = (Place, Bytes);
 
 impl Session {
     /// Absorbs the new batches of other processes. Returns false if this process is still behind.
     pub(super) async fn catch_up(&mut self, report: &mut dyn FnMut(Event)) -> Result<bool, Trouble> {
-        // Take the timer, so that it restarts if this attempt fails for another reason, such as an outage.
+        // Take the start time out, so that the wait restarts if this attempt fails for another reason, such as an outage.
         let lacks_since = self.lacks_since.take();
         let mut connection = self.take_connection().await?;
         let (seen, begun) = (self.shared.seen(), Instant::now());
@@ -79,7 +79,8 @@ impl Session {
             }
         };
         if has_all && self.at.seq < seen {
-            // Another connection has seen a later batch, so it leads to a server that is ahead of this one.
+            // Another connection has seen a later batch. So that connection leads to a server that is ahead of this connection's
+            // server.
             self.shared.unsee(self.at.seq);
             self.address.doubt_server();
             return Err(Failure::incomplete(&self.address).into());
@@ -88,7 +89,7 @@ impl Session {
         Ok(has_all)
     }
 
-    /// Reads the heads of the last batch that this process knows and of the batches after it.
+    /// Reads the heads of batches, beginning with the last batch that this process knows.
     async fn heads(
         &mut self,
         connection: &mut Connection,
@@ -112,10 +113,11 @@ impl Session {
             Some((first, _)) if *first == self.at => Ok(batches),
             Some((first, _)) if first.seq > self.at.seq => Err(Trouble::TooFarBehind),
             _ => {
-                // First rule out a standby or another store's database, where a missing batch does not mean a loss.
+                // First make sure that this is not a standby or another store's database. There, a missing batch would not mean a
+                // loss.
                 proof::look(connection, &address, &self.shared).await?;
                 let since = *self.lacks_since.insert(lacks_since.unwrap_or_else(Instant::now));
-                // The batch can still arrive only if the database ends before it, not if another batch has its number.
+                // The batch can still arrive if the database's newest batch is older. It cannot if another batch has its number.
                 if batches.is_empty() && since.elapsed() < loss::lacks_max(&address) {
                     address.doubt_server();
                     return Err(Failure::incomplete(&address).into());
@@ -206,16 +208,17 @@ impl Session {
         let batch = match (!effects.is_empty()).then(|| Batch::decode(effects.clone(), LEVEL)) {
             None => Batch { term: self.term, rows, ..Batch::default() },
             Some(Ok(batch)) => Batch { rows, ..batch },
-            Some(Err(error)) => {
-                stop_process(&format!("{}: cannot decode a batch that another process wrote: {error}", self.address))
-            }
+            Some(Err(error)) => stop_process(&format!(
+                "{}: cannot decode a batch that another process wrote: {error}",
+                self.address
+            )),
         };
         self.reach(*place, Some(&batch));
         Event::Absorb { index: place.seq as u64, batch: Arc::new(batch) }
     }
 
-    /// Handles the loss of batches that this process knows. With `fenced_failover` the store resumes without them. Otherwise
-    /// the tables are halted and the process exits.
+    /// Handles the case that the database has lost batches that this process knows. With `fenced_failover` the store continues
+    /// without those batches. Otherwise the tables are blocked for all processes, and this process exits.
     async fn accept_loss(&mut self, connection: &mut Connection) -> Result<(), Failure> {
         self.turn.end().await;
         if self.address.settings().has_fenced_failover {

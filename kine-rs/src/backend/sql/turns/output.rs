@@ -14,15 +14,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Bytes of a row beside its key and value, on average.
+/// Average bytes that a row takes in addition to its key and value.
 const ROW_OVERHEAD: usize = 100;
 
 pub enum Outcome {
     Stored,
     /// Another process has appended first.
     Outrun,
-    /// The batch may or may not be stored: the database did not come back in time, or the batches of that time were already
-    /// deleted.
+    /// The batch may or may not be stored. Either the database did not come back in time, or the batches from that period were
+    /// already deleted.
     Unknown,
 }
 
@@ -30,11 +30,12 @@ pub enum Outcome {
 struct Outgoing<'a> {
     batch: &'a Batch,
     place: Place,
-    /// The rows that are not deferred.
+    /// The batch's rows, without the tombstones that are stored later.
     rows: Vec<&'a Row>,
     deferred: Option<Deferred>,
     was_sent: bool,
-    /// The value of `Learned::server_changes` when the batch was made. No server from before those changes can have the batch.
+    /// The value of `Learned::server_changes` when the batch was made. The batch was never sent to a server that was used before
+    /// those changes.
     server_changes: u64,
 }
 
@@ -62,7 +63,7 @@ impl Session {
                     if !is_repeated {
                         return Err(failure);
                     }
-                    // This attempt has stored nothing, but an earlier one may have.
+                    // This attempt has stored nothing, but an earlier attempt may have stored the batch.
                     tracing::warn!("{failure}");
                     return Ok(Outcome::Unknown);
                 }
@@ -128,7 +129,7 @@ impl Session {
         let outcome = if !is_hopeless && self.send(&mut connection, outgoing).await? {
             Outcome::Stored
         } else if is_repeated {
-            // An earlier attempt may have stored it, although its answer was lost.
+            // An earlier attempt may have stored the batch, although the answer to that attempt was lost.
             const ID: &str = "SELECT id FROM kine_batches WHERE seq = ?";
             match quick(&self.address, connection.numbers(ID, &[Value::Number(outgoing.place.seq)])).await? {
                 Some([id]) if id == outgoing.place.id => Outcome::Stored,
@@ -140,8 +141,8 @@ impl Session {
         };
         let server_changes = self.address.learned().server_changes;
         if matches!(outcome, Outcome::Stored) && server_changes > self.server_changes {
-            // If this batch was first sent to the former server, that server may have it too. Keeping the batch's own count
-            // makes the next batch raise the floor again in that case.
+            // If this batch was first sent to the former server, that server may have the batch too. Record the count of server
+            // changes from when the batch was made, so that in this case the next batch raises the floor again.
             self.server_changes = outgoing.server_changes;
             raise_floor(&self.address, self.shared.cluster_id, outgoing.place);
         }

@@ -1,10 +1,10 @@
 //! Prepares `--data-dir` and `--wal-dir` before a start. The directory's content decides whether the bootstrap flags apply.
 //!
-//! | the directory contains | its members and ids come from |
+//! | the directory contains | the members and ids come from |
 //! |---|---|
-//! | nothing | the flags, by which it founds a cluster or joins one |
-//! | a member, a real etcd, or the database of a release without raft | the directory |
-//! | restored data, which has no members | `--initial-cluster`; it founds that cluster, because joining would replace the data |
+//! | nothing | the flags, by which the member founds a cluster or joins one |
+//! | the data of a member, of a real etcd, or of a release without raft | the directory |
+//! | restored data, which has no members | `--initial-cluster`; the member founds that cluster, because joining would replace the data |
 
 use super::VerifyError;
 use super::first_start::FirstStart;
@@ -59,8 +59,8 @@ pub fn prepare(
         .map_err(|error| VerifyError::DataDir { path: data_dir.to_owned(), error: error.to_string() })
 }
 
-/// Puts the raft log into its own directory. A symlink at the usual path points there, so that a start without `--wal-dir` also
-/// finds the log.
+/// Puts the raft log into its own directory. A symlink at the log's usual path points to that directory, so that a start without
+/// `--wal-dir` also finds the log.
 fn place_log(link: &Path, dir: &Path) -> Result<(), VerifyError> {
     let failed =
         |error: std::io::Error| VerifyError::DataDir { path: dir.to_owned(), error: error.to_string() };
@@ -77,7 +77,7 @@ fn place_log(link: &Path, dir: &Path) -> Result<(), VerifyError> {
     }
 }
 
-/// Reads the directory of a real etcd, and refuses one whose data may differ from that of its cluster.
+/// Reads the data directory of a real etcd. Refuses the directory if its data may differ from the data of the other members.
 fn read_etcd(data_dir: &Path) -> Result<EtcdDir, VerifyError> {
     let etcd = EtcdDir::read(data_dir).map_err(foreign)?;
     if etcd.has_left() {
@@ -91,7 +91,7 @@ fn read_etcd(data_dir: &Path) -> Result<EtcdDir, VerifyError> {
 
 /// Makes the member continue with the data of a real etcd, as the same member of the same cluster.
 fn take_over(etcd: &EtcdDir, found: DataDirState, options: &mut RaftOptions) -> Result<(), VerifyError> {
-    // In any other state, an earlier start has copied the data already.
+    // If the directory is in any other state, an earlier start has already copied the data.
     if found == DataDirState::Etcd {
         tracing::info!(data_dir = %etcd.dir().display(), "taking over the data of a real etcd");
         etcd.restore(&Endpoint::Raft(Box::new(options.clone()))).map_err(foreign)?;

@@ -1,7 +1,7 @@
 //! The first start of a cluster: the members that the flags name, and the ids derived from them.
 //!
 //! Ids are computed as etcd computes them, so the same flags give the same ids, and clusters with different tokens have different
-//! ones. A store that has been started before ignores these flags.
+//! ids. A store that has been started before ignores these flags.
 
 use super::{Flags, VerifyError};
 use raftstore::Start;
@@ -16,7 +16,7 @@ pub struct FirstStart {
     /// Peer URLs that this member advertises.
     peer_urls: Vec<String>,
     token: String,
-    /// `--initial-cluster-state=existing`.
+    /// True with `--initial-cluster-state=existing`.
     pub joins: bool,
     /// The names and peer URLs in `--initial-cluster`. If empty, the cluster consists of this member with `peer_urls`.
     members: BTreeMap<String, Vec<String>>,
@@ -44,19 +44,19 @@ impl FirstStart {
         if self.joins { self.join() } else { self.found() }
     }
 
-    /// Found a raft group of this member alone, whatever `--initial-cluster` says.
+    /// Starts a new raft group that has only this member, whatever `--initial-cluster` says.
     pub fn alone(&self) -> Start {
         FirstStart { members: BTreeMap::new(), ..self.clone() }.found()
     }
 
-    /// Join the raft group of the other members, which must have added this member already.
+    /// Joins the raft group of the other members, which must have added this member already.
     pub fn join(&self) -> Start {
         let others = self.members.iter().filter(|(name, _)| **name != self.name);
         let others = others.flat_map(|(_, urls)| urls).cloned().collect();
         Start::Ask { peer_urls: self.peer_urls.clone(), others }
     }
 
-    /// Found a raft group together with the other members.
+    /// Starts a new raft group together with the other members.
     pub fn found(&self) -> Start {
         let founder = |(name, urls): (&String, &Vec<String>)| Member {
             id: member_id(urls, &self.token, None),
@@ -118,7 +118,7 @@ impl FirstStart {
     }
 }
 
-/// Scheme and address of each URL, in order; `None` when a name can't be resolved.
+/// The scheme and address of each URL, sorted. `None` if a host name cannot be resolved.
 fn resolved(urls: &[String]) -> Option<Vec<(String, SocketAddr)>> {
     let mut all = Vec::new();
     for url in urls {
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
     use raftstore::identity::cluster_id;
 
-    /// Ids of the member and of the cluster that it founds.
+    /// The id of the member, and the id of the new cluster that the member starts.
     fn ids(peer_urls: &[&str], token: &str) -> (u64, u64) {
         let peer_urls = peer_urls.iter().map(|url| (*url).to_owned()).collect();
         let first = FirstStart {

@@ -26,7 +26,7 @@ impl Stage {
     }
 }
 
-/// Names that switch all gates of a stage, except for gates that are set individually.
+/// Names that turn all gates of a stage on or off, except for gates that are set individually.
 const OF_STAGE: [(&str, Stage); 2] = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
 
 const fn alpha(name: &'static str) -> Gate {

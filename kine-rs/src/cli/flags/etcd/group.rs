@@ -67,7 +67,7 @@ pub fn options(
         }
         _ => return Err(VerifyError::NoPeerCertificate(flags.0.text("listen-peer-urls").to_owned())),
     };
-    // These flags give the new address of a member that has moved, and the addresses of other members that have moved too.
+    // After members have changed their addresses, these flags give the new address of this member and those of the other members.
     let advertised = flags.list("initial-advertise-peer-urls").into_iter().next();
     let suggestions = Suggestions::default();
     let members = flags.list("initial-cluster");

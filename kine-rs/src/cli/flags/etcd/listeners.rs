@@ -14,7 +14,7 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Longest validity of a self-signed certificate, in years.
 const YEARS_MAX: u64 = 100;
 
-/// All listeners, the certificates that must be made for them first, and warnings.
+/// All listeners, the self-signed certificates that must be created before they start, and warnings for the log.
 #[derive(Debug)]
 pub struct Listeners {
     pub all: Vec<Listener>,
@@ -22,7 +22,7 @@ pub struct Listeners {
     pub warnings: Vec<String>,
 }
 
-/// A certificate to be made in a directory, unless a valid one exists.
+/// A self-signed certificate that is to be created in a directory, unless the directory has a valid certificate.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SelfSigned {
     pub dir: PathBuf,
@@ -81,7 +81,7 @@ impl Names {
 
 impl Listeners {
     /// # Errors
-    /// An address that can't be listened on, or a listener that has no certificate.
+    /// Fails if an address cannot be listened on, or if a listener has no certificate.
     pub fn of(flags: &Flags<'_>, data_dir: &Path) -> Result<Listeners, VerifyError> {
         let versions = versions(flags)?;
         let mut listeners = Listeners { all: Vec::new(), to_make: Vec::new(), warnings: Vec::new() };
@@ -98,7 +98,8 @@ impl Listeners {
                 ("listen-metrics-urls", Serves::Metrics),
             ],
         )?;
-        // The raft group opens its own listeners, even without this flag. HTTP is answered only at addresses that the flag names.
+        // The raft group opens its own listeners, even without `--listen-peer-urls`. HTTP requests are answered only at the addresses
+        // that this flag names.
         if flags.0.is_given("listen-peer-urls") {
             listeners.add(flags, data_dir, &PEERS, versions, &[("listen-peer-urls", Serves::Peers)])?;
         }

@@ -34,7 +34,7 @@ pub struct Logging {
 
 impl Logging {
     /// # Errors
-    /// For values that etcd refuses too.
+    /// Refuses the values that etcd refuses too.
     pub fn new(values: &Values) -> Result<Logging, LogError> {
         match values.text("logger") {
             "zap" => {}
@@ -47,7 +47,7 @@ impl Logging {
             return Err(LogError::SeveralOutputs);
         }
         let rotation = if flags.bool("enable-log-rotation") {
-            // Without a file there is nothing to rotate. Beside a file, stdout and stderr are allowed, and not rotated.
+            // Rotation needs a log file. stdout and stderr are allowed in addition to a file, and are not rotated.
             match outputs.files().count() {
                 0 if outputs.paths.len() <= 1 => return Err(LogError::NoSingleFile),
                 0 | 1 => {}

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 
 /// etcd's container images set this variable to their release. It belongs to no flag.
 const RELEASE_VARIABLE: &str = "ETCD_VERSION";
-/// Flags that are ignored in a configuration file. etcd's own sample file gives one of them a value that the flag would refuse.
+/// Flags that are ignored in a configuration file. etcd's own sample file has a value for one of these flags that would be
+/// refused on the command line.
 const NOT_IN_A_FILE: [&str; 3] = ["config-file", "discovery-fallback", "version"];
 
 /// The values of the flags, as text. A flag that was not given has its default.
@@ -34,7 +35,7 @@ pub enum ParseError {
     Usage(String),
     /// Any other error. The text is logged, and the exit status is 1.
     Verify(String),
-    /// This variable and its flag are both given.
+    /// This environment variable and its flag are both given.
     Shadowed(String),
 }
 
@@ -71,7 +72,7 @@ impl Values {
     }
 
     /// # Panics
-    /// For a flag that is not in the table.
+    /// Panics if the flag is not in the table of flags.
     pub fn text(&self, name: &str) -> &str {
         match self.given.get(name) {
             Some(text) => text,
@@ -126,7 +127,7 @@ impl Values {
                 })
             })?;
             if flag.kind == Kind::Urls && value.is_empty() {
-                // As in etcd: the flag counts as given and changes nothing.
+                // As in etcd, a flag with an empty list of URLs counts as given, but keeps its value.
                 self.given.entry(flag.name).or_insert_with(|| flag.default.to_owned());
             } else {
                 self.given.insert(flag.name, value);
@@ -225,7 +226,7 @@ fn in_gos_words(error: &std::io::Error) -> String {
     }
 }
 
-/// True if two valid texts of this kind mean the same value.
+/// True if two valid texts for a flag of this kind mean the same value.
 fn same(kind: Kind, one: &str, other: &str) -> bool {
     match kind {
         Kind::Bool => parse_bool(one) == parse_bool(other),
@@ -235,7 +236,7 @@ fn same(kind: Kind, one: &str, other: &str) -> bool {
     }
 }
 
-/// The name of the flag that a key in a nested section of the configuration file stands for.
+/// Translates a key in a nested section of the configuration file into the name of its flag.
 fn grouped(group: &str, key: &str) -> String {
     match (group, key) {
         ("client-transport-security", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),

@@ -26,7 +26,7 @@ pub enum Kind {
 pub enum Effect {
     Some,
     None,
-    /// Every value but the default is refused, because its effect is not supported.
+    /// Every value except the default is refused, because this store does not support the flag's effect.
     Refused,
 }
 
@@ -641,7 +641,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
     ),
 ];
 
-/// Flags of old releases, which etcd accepts without a warning.
+/// Flags of old etcd releases, which the current etcd still accepts without a warning.
 const GONE: &[Flag] = &[
     Flag::new("cluster-active-size", Kind::Anything, "", "").without_effect(),
     Flag::new("cluster-remove-delay", Kind::Anything, "", "").without_effect(),

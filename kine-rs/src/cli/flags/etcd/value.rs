@@ -16,7 +16,7 @@ pub enum NumberError {
 }
 
 /// # Errors
-/// Reason for which a value is refused.
+/// Returns the reason why the value is refused.
 pub fn check(kind: Kind, value: &str) -> Result<(), String> {
     match kind {
         Kind::Text | Kind::Anything => Ok(()),

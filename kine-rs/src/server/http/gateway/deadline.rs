@@ -1,4 +1,4 @@
-//! The time that a client of the JSON gateway gives its call, in the header `Grpc-Timeout`.
+//! The timeout that a client of the JSON gateway sets for its call, in the header `Grpc-Timeout`.
 
 use http::HeaderMap;
 use std::time::Duration;

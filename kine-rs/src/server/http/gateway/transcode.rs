@@ -1,7 +1,7 @@
 //! Converts one large message to JSON in pieces, while it arrives. Only one field at a time is in memory.
 //!
-//! A nested message that is too large is also converted field by field. A smaller one is converted as a whole, by `wire`. This
-//! relies on our encoders, which write fields in ascending order and the elements of a list consecutively.
+//! A nested message that is too large is also converted field by field. A smaller nested message is converted as a whole, by
+//! `wire`. This module relies on our encoders, which write fields in ascending order and the elements of a list consecutively.
 
 use super::wire::{Messages, to_json};
 use bytes::Bytes;
@@ -73,7 +73,7 @@ impl Transcoder {
 }
 
 impl Level {
-    /// Type of the field, if that is a message which is too large to be converted as a whole.
+    /// The field's message type, if the field is a message that is too large to be converted as a whole.
     fn large(&self, head: &Head) -> Option<MessageDescriptor> {
         if head.payload <= FIELD_BYTES_MAX || !head.delimited {
             return None;
@@ -209,7 +209,7 @@ mod tests {
     #[tokio::test]
     async fn json_in_pieces_equals_json_of_the_whole() {
         let op = |range| ResponseOp { response: Some(Answered::ResponseRange(range)) };
-        // Small elements, large ones, values larger than a field may be, and no elements at all.
+        // The cases are: small elements, large elements, values above the size limit of a field, and no elements at all.
         let responses =
             vec![op(range(3, 10)), op(range(300, 500)), op(range(2, 2 * FIELD_BYTES_MAX)), op(range(0, 0))];
         let txn = TxnResponse {

@@ -2,12 +2,12 @@
 //! a message.
 //!
 //! One session is one call. It ends when the call's answer is complete, when the client closes the connection, or when the server
-//! stops. On a stop, the call first sees the end of its requests. A session runs in the task of the connection that it took over
-//! (see `server`), so it counts as a connection and as a request for as long as it lasts. tungstenite handles framing and pings.
-//! As in etcd, a token comes as a subprotocol or as a cookie, because a web page can set no other header.
+//! stops. When the server stops, the call's request stream is ended first. A session runs in the task of the connection that it
+//! took over (see `server`), so it counts as a connection and as a request for as long as it lasts. tungstenite handles framing and
+//! pings. As in etcd, a token comes as a subprotocol or as a cookie, because a web page can set no other header.
 //!
-//! Memory is counted as for other requests and replies, and `arriving` does so for incoming messages. Each piece of a line from
-//! the gateway becomes a frame, and the memory of the answer stays reserved until its last frame is written.
+//! Memory is counted as for other requests and replies. The module `arriving` counts the incoming messages. Each piece of a line
+//! from the gateway becomes a frame, and the memory of the answer stays reserved until its last frame is written.
 
 mod arriving;
 
@@ -42,7 +42,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 use tonic::body::Body;
 
-/// Text that a server appends to a client's key before it hashes it (RFC 6455, section 4.2.2).
+/// Text that a server appends to a client's key before hashing the key (RFC 6455, section 4.2.2).
 const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const VERSION: &str = "13";
 /// Length of a client's key once it is decoded.
@@ -146,7 +146,7 @@ impl Call {
             () = arriving.stalled() => tracing::debug!("closing a WebSocket: its client does not finish a message"),
             () = write(gateway(&calls, request), &mut to_client, &mut admitted) => {}
         }
-        // The client may be gone.
+        // Ignore an error, because the client may be gone.
         to_client.close().await.ok();
     }
 }
@@ -171,7 +171,7 @@ async fn read<E: std::fmt::Display>(
             Ok(Message::Text(text)) => Bytes::from(text),
             Ok(Message::Binary(bytes)) => bytes,
             Ok(Message::Close(_)) => return,
-            // tungstenite has answered a ping already while reading it.
+            // If this is a ping, tungstenite has already answered it.
             Ok(control) => {
                 arriving.aside(control.len());
                 continue;
@@ -199,7 +199,7 @@ where
     let mut body = answer.into_body();
     let mut begun = false;
     while let Some(frame) = body.frame().await {
-        // After an error the message gets no final frame, so that the client cannot take it for complete.
+        // After an error the message gets no final frame, so that the client cannot mistake it for a complete message.
         let Ok(frame) = frame else { return };
         let Ok(mut line) = frame.into_data() else { continue };
         let ends = line.ends_with(b"\n");
@@ -234,8 +234,8 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{BEARER} {}", cookie.or(offered)?)).ok()
 }
 
-/// A browser lets a page read everything that comes through its WebSocket, unlike the answer to a plain request. So the page's
-/// origin must be one that may read answers.
+/// A browser lets a page read everything that comes through the page's WebSocket, but not the answer to a plain request. So a
+/// WebSocket is allowed only for an origin that CORS allows to read answers.
 fn origin_allowed(options: &Http, headers: &HeaderMap) -> bool {
     match headers.get(ORIGIN) {
         None => true,
@@ -252,7 +252,8 @@ fn acceptance(key: &HeaderValue) -> HeaderValue {
     HeaderValue::try_from(BASE64_STANDARD.encode(hash)).expect("base64 can be a header")
 }
 
-/// Refuses a handshake like the library that etcd uses: with the status as the reason, and the supported version of WebSocket.
+/// Refuses a handshake in the same way as etcd's WebSocket library: the response gives the status text as the reason, and names
+/// the supported WebSocket version.
 fn refused(status: StatusCode) -> Response<Body> {
     let mut response = text(status, format!("{}\n", status.canonical_reason().unwrap_or_default()));
     response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static(VERSION));

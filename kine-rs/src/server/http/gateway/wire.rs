@@ -62,7 +62,7 @@ impl Values {
         }
     }
 
-    /// The next message, as gRPC frames it.
+    /// The next message, with its gRPC header.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(message) = self.take()? {
@@ -89,7 +89,7 @@ impl Values {
         }
     }
 
-    /// The next piece of the body. It may take any time, unless a value that is not small is incomplete.
+    /// Reads the next piece of the body. There is a time limit only while a large JSON value is incomplete.
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Status> {
         let frame = self.body.frame();
         let frame = if self.waiting.len() > UNCOUNTED_BYTES_MAX {
@@ -106,7 +106,7 @@ impl Values {
     fn take(&mut self) -> Result<Option<Bytes>, Status> {
         let blanks = self.waiting.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
         self.waiting.advance(blanks);
-        // Wait for the end of the value, so that it is parsed only once, however small the pieces in which it arrives.
+        // Wait for the end of the value, so that the value is parsed only once, even if it arrives in very small pieces.
         if self.waiting.is_empty() || !self.end.is_in(&self.waiting) && !self.ended {
             return Ok(None);
         }
@@ -128,11 +128,11 @@ impl Values {
     }
 }
 
-/// Finds the end of the first JSON value in a text that grows. Looks at each byte once.
+/// Finds the end of the first JSON value in a text that arrives in pieces. Looks at each byte once.
 #[derive(Default)]
 struct ValueEnd {
     seen: usize,
-    /// Objects and arrays that are open.
+    /// Number of objects and arrays that are open.
     depth: usize,
     in_string: bool,
     is_escaped: bool,
@@ -239,8 +239,8 @@ impl Messages {
         self.waiting.split_to(bytes).freeze()
     }
 
-    /// Appends the next frame of the body to the buffer. At the end of the call, returns its status as an
-    /// error, even if it is OK.
+    /// Appends the next frame of the body to the buffer. At the end of the call, returns the call's status as an
+    /// error, even if the status is OK.
     async fn read(&mut self) -> Result<(), Status> {
         let no_status = || Status::internal("the call ended without a status");
         let frame = self.deadline.within(self.body.frame()).await?;

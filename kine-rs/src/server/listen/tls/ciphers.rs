@@ -30,7 +30,7 @@ pub fn is_known(name: &str) -> bool {
     NOT_OFFERED.contains(&name) || offered.iter().any(|suite| go_name(suite) == full_name(name))
 }
 
-/// Removes the suites of TLS 1.2 that are not asked for. Those of TLS 1.3 all stay.
+/// Removes the TLS 1.2 suites that the options do not list. All TLS 1.3 suites are kept.
 pub fn choose(suites: &mut Vec<SupportedCipherSuite>, options: &Tls) -> Result<(), TlsError> {
     if options.cipher_suites.is_empty() {
         return Ok(());
@@ -59,7 +59,7 @@ fn go_name(suite: &SupportedCipherSuite) -> String {
     name.replacen("TLS13_", "TLS_", 1)
 }
 
-/// Appends the hash to Go's old names of the two ChaCha20 suites, which lack it.
+/// Go's old names of the two ChaCha20 suites lack the name of the hash function. This function appends it to those names.
 fn full_name(name: &str) -> String {
     if name.ends_with("_CHACHA20_POLY1305") { format!("{name}_SHA256") } else { name.to_owned() }
 }

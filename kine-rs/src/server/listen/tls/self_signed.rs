@@ -8,10 +8,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// Clocks of clients may be behind by this much.
+/// A certificate is backdated by this much, because the clocks of clients may be behind.
 const BACKDATED: Duration = Duration::from_secs(60 * 60);
 
-/// Creates a certificate and key for these hosts at `Tls::made_in(dir)`, unless they exist and do not expire soon.
+/// Creates a certificate and key for these hosts at `Tls::made_in(dir)`. Existing files are kept, unless the certificate expires
+/// soon.
 pub fn self_signed(dir: &Path, hosts: Vec<String>, validity: Duration) -> Result<(), TlsError> {
     let tls = Tls::made_in(dir);
     let age = fs::metadata(&tls.cert_file)

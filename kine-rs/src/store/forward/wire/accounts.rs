@@ -22,7 +22,7 @@ enum Kind {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct WireAccountChange {
-    /// A `Kind`.
+    /// The kind of the change, as the number of a `Kind`.
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(string, tag = "2")]

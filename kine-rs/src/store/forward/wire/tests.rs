@@ -43,7 +43,7 @@ fn requests() -> Vec<LeaderRequest> {
         AccountChange::GrantPermission { role: role(), permission },
         AccountChange::RevokePermission { role: role(), key: "a".into(), range_end: "b".into() },
     ];
-    // As deep as a client's message may be.
+    // Nest the transactions as deeply as a client's message may.
     let only =
         |request| TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };
     let nested = (0..49).fold(only(Op::RequestPut(put())), |inner, _| only(Op::RequestTxn(inner)));

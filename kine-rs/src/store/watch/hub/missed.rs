@@ -1,5 +1,5 @@
-//! Watchers that have missed events. They get them from the recent changes, or fall behind until `catch_up` has
-//! read them from the disk.
+//! Watchers that have missed events. They get the events from the recent changes in memory, or fall behind until `catch_up`
+//! has read the events from the disk.
 
 use super::{Core, NotInMemory, Standing};
 use crate::store::watch::catch_up::{Behind, Job};
@@ -25,7 +25,8 @@ struct Missed {
 }
 
 impl Core {
-    /// Feeds a watcher what it has missed: from memory when that reaches back far enough, else from history.
+    /// Sends a watcher the events that it has missed: from the recent changes in memory if they reach back far enough,
+    /// otherwise from history.
     pub(super) fn bring_live(&mut self, key: usize) {
         let watcher = &self.watchers[key];
         let (stream, next) = (watcher.stream, watcher.next);
@@ -97,7 +98,7 @@ impl Core {
         queued
     }
 
-    /// Leaves a watcher to `catch_up`, from the revision `next` on.
+    /// Marks a watcher as behind, so that `catch_up` feeds it from the revision `next` on.
     pub(super) fn fall_behind(&mut self, key: usize, next: i64) {
         self.stand(key, Standing::Behind);
         let watcher = &mut self.watchers[key];

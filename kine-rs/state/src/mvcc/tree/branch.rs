@@ -2,7 +2,8 @@
 
 use super::{BRANCH_CHILDREN_MAX, Child, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, LeafValue, Node};
 
-/// Children in order; the separator before child `i` is above every key of child `i - 1` and not above any of child `i`.
+/// Children in key order. The separator before child `i` is greater than every key of child `i - 1`, and less than or equal to
+/// every key of child `i`.
 pub(super) struct Branch<R: LeafValue> {
     pub(super) children: Vec<Child<R>>,
     pub(super) separators: Vec<u8>,

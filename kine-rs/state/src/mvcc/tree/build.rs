@@ -26,7 +26,7 @@ impl<R: LeafValue> Default for Builder<R> {
 
 impl<R: LeafValue> Builder<R> {
     pub(super) fn push(&mut self, key: &[u8], record: &R) {
-        // Leave an eighth free, so that the first insert after a restart does not split every leaf it meets.
+        // Leave an eighth of each leaf free. Otherwise the first insert into any leaf after a restart would split that leaf.
         if self.ends.len() == LEAF_ENTRIES_MAX.get() * 7 / 8
             || self.bytes.len() > LEAF_BYTES_MAX.get() * 7 / 8
         {

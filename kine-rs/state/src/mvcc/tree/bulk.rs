@@ -1,4 +1,4 @@
-//! Changes of many keys at once. Each node on their paths is rebuilt and measured once, instead of once for each key.
+//! Changes of many keys at once. Each node on the keys' paths is rebuilt and summarized once, instead of once for each key.
 
 use super::build::{Level, level_above};
 use super::{BRANCH_CHILDREN_MAX, Branch, Builder, Child, LeafValue, Node, Tree};

@@ -25,7 +25,7 @@ struct Store {
     places: Vec<(PathBuf, Range<u64>)>,
     files: Arc<RowFiles>,
     opened: Option<Opened>,
-    /// The first location after the image that the next start reads.
+    /// The location of the first row after the index image that the next start reads.
     covered: Option<Location>,
 }
 
@@ -160,7 +160,7 @@ impl Store {
         let mut kept = last;
         if self.random.random_bool(0.5) && synced < last && synced > 0 {
             kept = self.random.random_range(synced..last);
-            // The next batch is torn, and the files after it are not there yet.
+            // The next batch is only partly written, and the later files do not exist yet.
             let (next, place) = &self.places[kept as usize];
             for (later, _) in self.places[kept as usize..].iter().filter(|(later, _)| later > next) {
                 std::fs::remove_file(later).ok();
@@ -280,7 +280,7 @@ fn files_that_die_slowly_are_rewritten_before_they_are_half_dead() {
         store.append(batch);
     };
     (0..OLD_KEYS).for_each(|key| write(&mut store, key));
-    // A third of each old file dies. Afterwards only one key changes.
+    // Overwrite every third key, so that a third of each old file is dead. Afterwards only one key changes.
     (0..OLD_KEYS).step_by(3).for_each(|key| write(&mut store, key));
     testkit::wait::until("the old files to be less than an eighth dead", || {
         (0..100).for_each(|_| write(&mut store, 0));

@@ -1,8 +1,8 @@
 //! Memory of a WebSocket's messages while they arrive, reserved from the budget of requests.
 //!
 //! tungstenite reports a message only when it is complete. So this module counts the bytes that tungstenite reads from the
-//! underlying stream between two messages. As everywhere, small messages reserve no memory. The connection ends if there is no
-//! memory for a message, or if the client does not finish a message in time.
+//! underlying stream between two messages. As for other requests, small messages reserve no memory. The connection ends if there is
+//! no memory for a message, or if the client does not finish a message in time.
 
 use crate::server::grpc::measured::Arrivals;
 use crate::store::budget::{GrowingReserve, Share};
@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes of a control frame beside its payload: its head, and the mask every client sends.
+/// Bytes of a control frame in addition to its payload: the frame header, and the mask that every client sends.
 const CONTROL_BYTES: usize = 2 + 4;
 
 /// The message that is arriving.
@@ -44,7 +44,8 @@ impl Arriving {
         Counted { stream, arriving: self.clone() }
     }
 
-    /// Wraps a complete message, so that its memory counts until it is dropped, and starts counting the next message.
+    /// Wraps a complete message, so that its memory stays reserved until the message is dropped. Then starts counting the next
+    /// message.
     pub fn whole(&self, message: Bytes) -> Bytes {
         let mut arrived = self.lock();
         let next = Begun { number: arrived.number + 1, ..Begun::default() };
@@ -52,7 +53,7 @@ impl Arriving {
         Bytes::from_owner(Whole { message, _covered: covered })
     }
 
-    /// Subtracts a control frame, which is no part of any message.
+    /// Subtracts the bytes of a control frame from the count, because such a frame is not part of any message.
     pub fn aside(&self, payload_bytes: usize) {
         let mut message = self.lock();
         message.bytes = message.bytes.saturating_sub(payload_bytes + CONTROL_BYTES);
@@ -71,7 +72,7 @@ impl Arriving {
         }
     }
 
-    /// Number of the message that is arriving, if it is counted.
+    /// Number of the message that is arriving, if that message has reserved memory.
     fn counted(&self) -> Option<u64> {
         let message = self.lock();
         message.covered.is_counted().then_some(message.number)
