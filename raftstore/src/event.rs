@@ -9,7 +9,7 @@ use crate::snapshot::SnapshotSink;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Identifies one append. The tickets of one leadership are consecutive.
+/// Identifies one append. The tickets are consecutive for as long as this member remains the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -48,7 +48,7 @@ pub enum Event {
 }
 
 pub enum CommittedEntry {
-    /// The entry was appended here, and the state machine still has its bytes.
+    /// The entry was appended by this member, and the state machine still has the entry's bytes.
     Own(Ticket),
     Other(Bytes),
 }
@@ -69,7 +69,7 @@ pub enum Role {
 }
 
 /// Permission to append, which ends without notice when another member becomes leader. Later appends are reported as lost.
-/// Once an append is lost, all appends after it are lost too, because the state machine evaluated them on top of it.
+/// Once an append is lost, all later appends are lost too, because the state machine evaluated them on top of the lost append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
     pub term: u64,

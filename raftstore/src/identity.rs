@@ -1,4 +1,4 @@
-//! Identity of a member: how ids are computed, and the file that keeps them.
+//! Identity of a member: how the ids of the member and its cluster are computed, and the file that stores these ids.
 //!
 //! The file also marks a directory as belonging to a cluster. It is written before the member does anything else, so a machine
 //! that was interrupted after it got a join token resumes joining, and never founds a cluster of its own. Ids are computed as

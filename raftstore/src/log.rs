@@ -36,7 +36,7 @@ pub const SEGMENT_BYTES: usize = 32 << 20;
 /// Largest payload of an entry.
 pub const ENTRY_BYTES_MAX: usize = 64 << 20;
 
-/// Place of an entry's payload in the files.
+/// Position of an entry's payload in the segment files.
 pub struct Place<F> {
     file: Arc<F>,
     seed: u32,
@@ -98,7 +98,7 @@ pub struct Log<V: Vfs> {
     segments: VecDeque<Segment<V::File>>,
     /// The file for the next segment, which already has its name.
     next: Option<Arc<V::File>>,
-    /// True if `next` has been a segment before.
+    /// True if `next` is a recycled file, which has held an older segment.
     next_is_recycled: bool,
     blocks: Blocks,
     /// Sequence number of the last file that was created ahead of its use, or is being created.
@@ -168,8 +168,8 @@ impl<V: Vfs> Log<V> {
         Ok(places)
     }
 
-    /// Releases the files at the beginning of the log that hold only entries up to `index`. The caller has written a
-    /// [`Kind::Start`] or [`Kind::Reset`] record for this index or a later one, so that a restart doesn't miss them.
+    /// Releases the files at the beginning of the log that hold only entries up to `index`. The caller must have written a
+    /// [`Kind::Start`] or [`Kind::Reset`] record for this index or a later index, so that a restart does not expect those entries.
     pub fn release(&mut self, index: u64) -> io::Result<()> {
         while self.segments.len() > 1 && self.segments[0].last_index <= index {
             let old = self.segments.pop_front().expect("the log has more than one segment");
@@ -189,7 +189,7 @@ impl<V: Vfs> Log<V> {
     /// Returns a job that creates the file for the next segment in advance, if that file is due.
     ///
     /// The job can run on another thread, and its result must be passed to [`Log::prepared`]. A write that needs the file before
-    /// then fails, and has to be retried. If no job was requested, the write that needs the file creates it.
+    /// that call fails, and has to be retried. If no job was requested, the write that needs the file creates it.
     pub fn preparation(&mut self) -> Option<impl FnOnce() -> io::Result<Arc<V::File>> + Send + use<V>> {
         let sequence = self.current().sequence + 1;
         if self.next.is_some() || self.preparing == sequence || self.offset < self.prepare_from {
@@ -221,7 +221,7 @@ impl<V: Vfs> Log<V> {
         self.segment_bytes
     }
 
-    /// File and offset at which the last batch begins. `None` if this run has not written a batch.
+    /// File and offset at which the last batch begins. `None` if no batch was written since the log was opened.
     #[cfg(any(test, feature = "simulator"))]
     pub fn last_batch(&self) -> Option<(String, usize)> {
         let begin = self.offset.saturating_sub(self.buffer.len());

@@ -6,8 +6,8 @@
 //! - The leader sends entries while it is still writing them to its own disk. Every other message waits until the state that it
 //!   promises is on disk. The exception is a heartbeat response in an unchanged term, so that a slow disk doesn't cost the leader
 //!   its quorum.
-//! - Events come in the order of the log, and [`UNAPPLIED_BYTES_MAX`] limits the size of those that are not applied yet.
-//! - An append is accepted only for the leadership under which the state machine evaluated it.
+//! - Events come in the order of the log, and [`UNAPPLIED_BYTES_MAX`] limits the size of the events that are not applied yet.
+//! - An append is accepted only if the leadership has not changed since the state machine evaluated it.
 
 mod addresses;
 mod appends;
@@ -81,7 +81,7 @@ const UNWRITTEN_BYTES_MAX: usize = MESSAGES_IN_FLIGHT_MAX * MESSAGE_BYTES_MAX;
 /// One write to the log holds about as many bytes of entries as this many full messages.
 const WRITE_MESSAGES_MAX: usize = 8;
 
-/// Index of the point at which a founded cluster begins. It isn't zero, so that a member that joins with an empty log always
+/// The log index at which a newly founded cluster begins. It isn't zero, so that a member that joins with an empty log always
 /// receives the founders' state and membership by snapshot.
 pub const FOUNDING_INDEX: u64 = 1;
 pub const FOUNDING_TERM: u64 = 1;
@@ -143,13 +143,14 @@ pub struct Machine<F: VfsFile> {
     unwritten: VecDeque<Write>,
     /// True while the log or the state machine is busy with a write or an installation.
     busy: bool,
-    /// The member has lost entries that it may have confirmed, and doesn't vote until it has this entry. Zero if it may vote.
+    /// The member has lost entries that it may have acknowledged, and doesn't vote until it has the entry with this index again.
+    /// Zero if it may vote.
     quarantine: u64,
     /// The terms that the other members have reported. `Some` only while this member recovers from a lost vote (see `terms`).
     answers: Option<Answers>,
     /// True while the state machine is behind the log's start, because it has not installed a snapshot yet.
     installing: bool,
-    /// True from the moment at which the state machine's data turns out to be damaged until a snapshot has replaced it.
+    /// True after the state machine's data has turned out to be damaged, until a snapshot has replaced that data.
     renewing: bool,
     /// Term in which this member asked for a snapshot to replace its damaged data.
     asked_in: u64,
@@ -174,11 +175,11 @@ pub struct Machine<F: VfsFile> {
     call: Option<u32>,
     /// Ticks for which an election has been due and was put off.
     put_off: u64,
-    /// Tick from which on a witness may try again to hand the leadership over.
+    /// The earliest tick at which a witness may try again to hand the leadership over.
     relieved_not_before: u64,
     /// Term at the start of this member.
     first_term: u64,
-    /// Term and index of the last confirmation that was sent since the leader's last heartbeat.
+    /// Term and index of the last acknowledgement that this member has sent since the leader's last heartbeat.
     confirmed: Option<(u64, u64)>,
     changing: Option<Changing>,
     change_result: Option<Result<(), ProposeChangeError>>,
@@ -186,7 +187,7 @@ pub struct Machine<F: VfsFile> {
     /// Tick of the last message from each member whose connection has not ended since.
     heard: BTreeMap<u64, u64>,
     addresses: Addresses,
-    /// For each member, the tick of its last report that it has lost entries. It can't vote until it has them again.
+    /// For each member, the tick at which it last reported lost entries. Such a member can't vote until it has the entries again.
     incomplete: BTreeMap<u64, u64>,
     space: Space,
     progress: Progress,
@@ -321,14 +322,14 @@ impl<F: VfsFile> Machine<F> {
             && !membership.members[0].learner
     }
 
-    /// True while a snapshot isn't completely installed. raft-rs panics if it starts an election then, because it looks for
-    /// membership changes between the last applied entry and the new start of the log.
+    /// True while a snapshot isn't completely installed. raft-rs panics if it starts an election during that time, because it looks
+    /// for membership changes between the last applied entry and the new start of the log.
     fn is_behind_log(&self) -> bool {
         self.node.raft.raft_log.applied < self.node.store().start.index
     }
 
-    /// True while entries of the log are not on disk yet. raft-rs panics if a member wins an election then, and a sole voter
-    /// wins at once.
+    /// True while entries of the log are not on disk yet. raft-rs panics if a member wins an election during that time, and a sole
+    /// voter wins at once.
     fn is_unsynced(&self) -> bool {
         self.node.raft.raft_log.last_index() != self.node.raft.raft_log.persisted
     }
@@ -365,7 +366,7 @@ impl<F: VfsFile> Machine<F> {
             MessageType::MsgAppendResponse => self.confirms_too_much(&message),
             _ => false,
         };
-        // A vote request does not count as contact, because it shows only that the sender doesn't hear this member.
+        // A vote request does not count as contact, because it shows only that the sender receives no messages from this member.
         if !matches!(message.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote) {
             self.heard.insert(message.from, self.ticks);
         }
@@ -374,14 +375,14 @@ impl<F: VfsFile> Machine<F> {
         }
         if message.msg_type == MessageType::MsgHeartbeat {
             message.commit = self.checked_commit(&message);
-            // The last confirmation may have been lost, so allow it to be sent again.
+            // The last acknowledgement may have been lost, so allow it to be sent again.
             self.confirmed = None;
         }
         if matches!(message.msg_type, MessageType::MsgAppend | MessageType::MsgHeartbeat) {
             self.forget_snapshot_request(message.term);
         }
         let is_needed = self.is_needed_by(&message);
-        // Ignore errors, which come from messages of members that were removed.
+        // Ignore errors. They are caused by messages from members that were removed.
         let _ = self.node.step(message);
         if is_needed && self.may_stand() {
             self.campaign();
@@ -510,8 +511,8 @@ impl<F: VfsFile> Machine<F> {
         std::mem::take(&mut self.events)
     }
 
-    /// Processes everything that raft-rs has ready. Callers of [`Machine::append`], [`Machine::read`] and
-    /// [`Machine::applied`] call it once after a group of them.
+    /// Processes everything that raft-rs has ready. Call this once after a group of calls to [`Machine::append`],
+    /// [`Machine::read`] and [`Machine::applied`].
     pub fn turn(&mut self) {
         loop {
             while self.node.has_ready() {
@@ -563,8 +564,8 @@ impl<F: VfsFile> Machine<F> {
             let kind =
                 if entry.entry_type == EntryType::EntryConfChange { Kind::Change } else { Kind::Entry };
             if kind == Kind::Change {
-                // A membership change must not be on disk without a commit index that covers the previous change. Otherwise a
-                // restart would count members as voters that no longer are.
+                // A membership change must not be on disk without a commit index that covers the previous change. Otherwise, after a
+                // restart, members that are no longer voters would count as voters.
                 let vote = self.vote_up_to(entry.index - 1);
                 self.open_write().records.push(vote);
             }
@@ -623,8 +624,8 @@ impl<F: VfsFile> Machine<F> {
         self.persisted_vote == (state.term, state.vote)
     }
 
-    /// True if the message repeats the last confirmation. raft-rs answers each new commit index with such a repetition, which is
-    /// of no use to the leader.
+    /// True if the message repeats the last acknowledgement of entries. raft-rs sends such a repetition for each new commit index,
+    /// but the leader has no use for it.
     fn is_repetition(&mut self, message: &eraftpb::Message) -> bool {
         let place = (message.term, message.index);
         let confirms = message.msg_type == MessageType::MsgAppendResponse && !message.reject;
@@ -675,7 +676,7 @@ impl<F: VfsFile> Machine<F> {
                 self.unapplied_bytes += bytes;
             }
         }
-        // A snapshot ends the quarantine only once it is installed, because an earlier crash would lose the snapshot.
+        // A snapshot ends the quarantine (the ban on voting) only once it is installed. A crash before that would lose the snapshot.
         if self.quarantine > 0 && self.delivered >= self.quarantine && !self.installing {
             self.quarantine = 0;
             let free = quarantine_record(0);

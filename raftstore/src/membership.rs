@@ -29,12 +29,12 @@ pub struct Member {
     pub level: u32,
 }
 
-/// The client URL by which a member announces that it is a witness. Every release stores and passes it on.
+/// The client URL by which a member announces that it is a witness. Every release stores this URL and passes it on.
 #[doc(hidden)]
 pub const WITNESS_URL: &str = "unix://witness:0";
 
 impl Member {
-    /// True for a voter without clients, which leads only until another member can.
+    /// True for a witness: a voter without clients, which leads only until another member can take over.
     #[doc(hidden)]
     pub fn is_witness(&self) -> bool {
         self.client_urls.iter().any(|url| url == WITNESS_URL)
@@ -96,7 +96,7 @@ pub enum Change {
     },
     /// Removes all members except the given member, for `--force-new-cluster`.
     Keep(u64),
-    /// Names the history, unless it has a name. Releases without lineages skip it.
+    /// Gives the history a name, unless it has a name already. Releases without lineages skip this change.
     Name(Lineage),
 }
 
@@ -187,7 +187,7 @@ impl Membership {
     }
 
     /// True if the membership already reflects this change. This recognizes a retry that is refused only because the first
-    /// attempt succeeded, but its leader went away without answering.
+    /// attempt succeeded. That happens when the leader goes away before it answers.
     pub fn shows(&self, change: &Change) -> bool {
         match change {
             Change::Add(member) => {

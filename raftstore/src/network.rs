@@ -1,7 +1,8 @@
 //! Connections to the other members: one task for each member and channel, and a listener.
 //!
-//! [`crate::store`] hands messages in and takes [`Arrival`]s out. Raft tolerates lost messages, so a full queue or a broken
-//! connection drops them and reports the loss. All tasks run on the store's thread, so a message costs no thread switch.
+//! [`crate::store`] hands messages in and takes [`Arrival`]s out. Raft tolerates lost messages, so if a queue is full or a
+//! connection is broken, the messages are dropped and the loss is reported. All tasks run on the store's thread, so a message
+//! costs no thread switch.
 
 pub mod connection;
 mod race;
@@ -46,8 +47,8 @@ const ARRIVALS_MAX: usize = 1024;
 /// Most connections from other members that have completed their greeting. Further connections are closed.
 const CONNECTIONS_MAX: usize = 256;
 
-/// Most callers that have not completed their greeting. When another caller arrives, the oldest one is closed. Members greet at
-/// once, so silent callers cannot keep a member out.
+/// Most callers that have not completed their greeting. When another caller arrives, the oldest caller is disconnected. Members
+/// greet at once, so silent callers cannot keep a member out.
 const CALLERS_MAX: usize = 64;
 
 /// Most file descriptors that a member's connections use, including an allowance for outgoing connections.
@@ -79,7 +80,8 @@ pub enum Arrival {
     /// A connection from member `from` has ended.
     Disconnected {
         from: u64,
-        /// The other side has closed it, as happens when a process exits. An outage ends a connection with an error.
+        /// True if the other side has closed the connection, as happens when a process exits. In contrast, an outage ends a
+        /// connection with an error.
         was_closed: bool,
     },
     /// The member's process has exited: its machine answers, but nothing listens at its address.
@@ -137,7 +139,7 @@ pub struct Network {
     snapshots: BTreeMap<u64, JoinSet<()>>,
 }
 
-/// Queues to one member. Its tasks end when it is dropped.
+/// Queues to one member. The tasks that serve the queues end when this value is dropped.
 struct Peer {
     urgent: mpsc::Sender<wire::Message>,
     entries: mpsc::Sender<wire::Message>,
@@ -166,7 +168,7 @@ impl Peer {
     }
 }
 
-/// A queue of requests. The task that sends them ends when it is dropped.
+/// A queue of requests. The task that sends the requests ends when the queue is dropped.
 struct Asking {
     queue: mpsc::Sender<Question>,
     _task: JoinSet<()>,
@@ -258,7 +260,7 @@ impl Network {
         self.local.entry_bytes.swap(0, Ordering::Relaxed) >= ARRIVING_BYTES_MIN
     }
 
-    /// Fails the pending requests to a member that no longer leads. It may be unreachable, so its answers might never come.
+    /// Fails the pending requests to a member that no longer leads. That member may be unreachable, so its answers might never come.
     pub fn hang_up(&mut self, id: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.hang_up();
@@ -329,7 +331,8 @@ async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::
                     error => matches!(error, ConnectError::Timeout),
                 };
                 let error = error.to_string();
-                // Log the first failure, and later only a new refusal. Network errors alternate, and would repeat in the log.
+                // Log the first failure, and after that only a refusal that is new. Different network errors alternate, so logging each
+                // change would fill the log.
                 if logged.as_ref().is_none_or(|logged| *logged != error && !is_of_network) {
                     tracing::warn!(member = format_args!("{:x}", remote.id), error = %error, "cannot reach another member");
                     logged = Some(error);
@@ -358,7 +361,7 @@ async fn write(
     loop {
         let count = tokio::select! {
             count = queue.recv_many(&mut messages, 64) => count,
-            // The other side never sends on this channel, so this is the end of the connection.
+            // The other side never sends on this channel, so a read returns only when the connection ends.
             end = reader.read_u8() => {
                 return Err(end.map_or_else(explained, |_| ErrorKind::InvalidData.into()));
             }
@@ -460,7 +463,7 @@ impl Local {
 
 async fn serve(local: Arc<Local>, greeting: Greeting, connection: Connection) {
     let from = greeting.from;
-    // Only the urgent channel counts for whether the member is connected.
+    // Only the connection of the urgent channel decides whether the member counts as connected.
     let is_urgent = greeting.channel == Channel::Urgent;
     if is_urgent {
         local.state_machine.observe(Measured::Connected { here: local.member, from });

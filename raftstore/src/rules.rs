@@ -18,7 +18,7 @@ pub enum Rule {
     RememberVote,
     /// A member that may have lost its newest vote asks all others for their terms.
     AskForTerms,
-    /// A member that has lost entries which it had confirmed doesn't vote until it has them again.
+    /// A member that has lost entries which it had acknowledged doesn't vote until it has them again.
     VoteWithCompleteLog,
     /// An election attempt leaves the previous attempt enough time to finish.
     LeaveTimeForElections,
@@ -42,7 +42,7 @@ pub enum Rule {
     AnswerNewMembers,
     /// A learner doesn't count for the quorum.
     LearnersDoNotVote,
-    /// Only the state that includes all earlier entries may be the basis of an append.
+    /// An append may be evaluated only on a state that includes all earlier entries.
     AppendUnderOwnLeadership,
     /// An append is lost only when another entry has taken its place.
     LostMeansLost,
@@ -62,7 +62,7 @@ pub enum Rule {
     CompleteInstallation,
     /// A state counts as complete if it lacks only membership changes and first entries of leaders.
     KnowNeededState,
-    /// A leader that makes no progress yields to members that can.
+    /// A leader that makes no progress steps down in favour of members that can make progress.
     YieldWhenStalled,
     /// A heartbeat commits only entries that are known to be the leader's.
     CommitCheckedEntries,

@@ -99,7 +99,7 @@ pub fn run_with(plan: &Plan, broken: Option<Rule>, new_data: NewData<'_>) -> Res
     })
 }
 
-/// Minimizes a failing plan by removing one kind of trouble after another, and then halving its time, as long as it still fails.
+/// Minimizes a failing plan. Removes one kind of fault after another, and then halves the duration, as long as the plan still fails.
 pub fn shrink(plan: &Plan, broken: Option<Rule>) -> Plan {
     let mut smallest = plan.clone();
     for trouble in Trouble::ALL {
@@ -195,7 +195,7 @@ enum Happening {
 
 struct Client {
     random: Random,
-    /// The operation that the client waits for, and the highest index in any answer at the time when it began.
+    /// The operation that the client waits for, and the highest index in any answer at the time when the operation began.
     waits: Option<(u64, u64)>,
 }
 
@@ -358,7 +358,7 @@ impl<'a> World<'a> {
     }
 
     /// True if a removal that was in progress has left too few healthy voters besides a damaged member. Such a cluster has to
-    /// wait, because entries that only the damaged member had confirmed could be missing.
+    /// wait, because entries that only the damaged member had acknowledged could be missing.
     fn has_lost_quorum(&self) -> bool {
         let runs = || self.nodes.values().filter_map(|node| node.run.as_ref());
         let votes = |id: u64| {
@@ -543,7 +543,7 @@ impl<'a> World<'a> {
         node.hangs = self.hanging.contains(&(id, Trouble::HangingState));
         action(node, &mut self.checker)?;
         if let Some(divergence) = node.run.as_ref().and_then(|run| run.machine.divergence()) {
-            // Only the founder with different data (the value 8) may stop for this reason.
+            // Only the founder with different data (the value 8) may stop because its history differs.
             if node.founding != 8 {
                 return Err(format!("member {id} refuses to go on: {divergence}"));
             }

@@ -33,7 +33,7 @@ impl Address {
     }
 }
 
-/// A bound socket for the other members.
+/// A bound socket on which the other members connect to this member.
 #[derive(Debug)]
 pub enum Listener {
     Tcp(std::net::TcpListener),
@@ -56,7 +56,7 @@ pub enum Accepting {
 }
 
 impl Accepting {
-    /// Must be called on a runtime.
+    /// Must be called inside a Tokio runtime.
     pub fn new(listener: Listener) -> io::Result<Accepting> {
         match listener {
             Listener::Tcp(listener) => {

@@ -27,15 +27,17 @@ use std::time::Duration;
 pub enum Start {
     /// Go on with the log in the directory; fail if it is empty.
     Existing,
-    /// Found a cluster with these members. Every founder must be given the same ones, in any order.
+    /// Found a cluster with these members. Every founder must be given the same members, in any order.
     Found { id: u64, members: Vec<Member> },
     /// Join a cluster that has already added this member.
     Join { id: u64, cluster: u64, members: Vec<Member> },
-    /// Like `Join`, for a member that knows only its own peer URLs and those of some others. It asks them for the membership.
+    /// Like `Join`, for a member that knows only its own peer URLs and those of some other members. It asks those members for
+    /// the membership.
     Ask { peer_urls: Vec<String>, others: Vec<String> },
 }
 
-/// Time to wait for another member's roster. The election timeout is added, because it is longer where connections are slow.
+/// Time to wait for another member's roster (its list of members). The election timeout is added to this time, because that
+/// timeout is set higher where connections are slow.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// The network settings that a member needs to talk to the other members before it has started.
@@ -96,8 +98,8 @@ pub fn mark_joining(vfs: &impl Vfs) -> io::Result<()> {
 impl Start {
     /// Asks the other members for the facts that this member needs to join them, or to found a cluster with them.
     ///
-    /// Fails if this member has taken part in the cluster before but has lost its log. It would break the promises that it made,
-    /// and writes could get lost.
+    /// Fails if this member has taken part in the cluster before but has lost its log. Such a member has forgotten its votes and
+    /// the entries that it confirmed, so writes could get lost.
     pub async fn resolve(self, vfs: &impl Vfs, network: &PeerNetwork<'_>) -> Result<Start, PrepareError> {
         let identity = Identity::read(vfs)?;
         if let Start::Found { id, members } = &self
@@ -183,7 +185,7 @@ impl<V: Vfs> Prepared<V> {
         same.count() >= members.quorum()
     }
 
-    /// Returns the damage to the log, if [`repair`] cannot fix it for this state.
+    /// Returns the damage to the log, if [`repair`] cannot fix the log for a state machine that has applied up to `state`.
     pub fn damage(&self, state: Applied) -> Option<&Damage> {
         self.contents.hole.as_ref().filter(|_| repairs(self, state).is_err()).map(|hole| &hole.damage)
     }
@@ -281,8 +283,8 @@ fn repairs<V: Vfs>(prepared: &Prepared<V>, state: Applied) -> Result<Vec<Record>
     let known = before()
         .chain(after())
         .filter(|(index, _)| (contents.start.index + 1..=applied.index).contains(index));
-    // Only the damaged entry may be missing among the applied entries. Another missing entry could be a membership change, which
-    // would not come back, because the state machine has passed it.
+    // Among the applied entries, only the damaged entry may be missing. A second missing entry could be a membership change. That
+    // change would never be restored, because the state machine is already past it.
     let missing = applied.index.saturating_sub(contents.start.index) - known.clone().count() as u64;
     if missing > 1 {
         return Err(unrepairable());
@@ -356,10 +358,10 @@ pub fn force_new_cluster<V: Vfs>(
     let term =
         terms.into_iter().nth((applied - contents.start.index) as usize).expect("the index was clamped");
     let start = Position { index: applied, term, membership: Arc::new(alone) };
-    // A state that lacks entries which were purged from the log must not count as complete.
+    // If the state machine lacks entries that were purged from the log, its state must not count as complete.
     let state = Some(state.max(needed(&contents.start)));
     let mut records = vec![checkpoint(Kind::Start, &start, Condition { state, ..Condition::default() })];
-    // Changes that the state machine hasn't applied would bring members back, so empty entries take their place.
+    // Membership changes that the state machine hasn't applied would bring members back, so empty entries replace them.
     let unapplied =
         (contents.start.index + 1..).zip(&contents.entries).skip_while(|(index, _)| *index <= applied);
     for (index, slot) in unapplied.skip_while(|(_, slot)| slot.kind != Kind::Change) {
@@ -457,7 +459,7 @@ mod tests {
             let payload = Bytes::from(vec![7; seed as usize]);
             log.write(&[Record { kind: Kind::Entry, term: 1, index: 2, payload }]).unwrap();
             let prepared = prepare(disk.clone(), &start, SEGMENT_BYTES).unwrap();
-            // The write reaches the disk in part.
+            // Only a part of the write reaches the disk.
             disk.fail_after(1);
             assert!(begin_anew(disk.clone(), prepared).is_err());
             disk.crash(&mut Random::new(seed));

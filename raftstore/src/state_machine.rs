@@ -1,4 +1,4 @@
-//! The trait that the owner of the state implements.
+//! The trait through which the store calls its user, who owns the replicated state.
 
 use crate::event::Event;
 use crate::request::Request;
@@ -22,13 +22,13 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Begins a new file for a snapshot that the leader sends. It may block.
     fn receive_snapshot(&self) -> io::Result<Box<dyn SnapshotSink>>;
 
-    /// Called at each heartbeat. Returns false if the state machine has made no progress since the previous call, although that
-    /// call woke it. It must not block.
+    /// Called at each heartbeat. Returns false if the previous call woke the state machine, but the state machine has made no
+    /// progress since then. It must not block.
     fn works(&self) -> bool {
         true
     }
 
-    /// Receives a connection on the peer address whose caller speaks another protocol than the members.
+    /// Receives a connection to the peer address if its caller does not speak the members' protocol.
     fn stranger(&self, _socket: Socket) {}
 
     /// Takes a measurement, for metrics. It must not block.
@@ -50,7 +50,7 @@ pub enum Measured {
         to: u64,
         bytes: usize,
     },
-    /// A message was dropped, because there was no connection or too many messages waited for it.
+    /// A message was dropped, because there was no connection or too many messages were queued on the connection.
     NotSent {
         to: u64,
         is_heartbeat: bool,

@@ -32,34 +32,35 @@ use task::Task;
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, oneshot};
 
-/// Most appends without an outcome. Further appends are refused, and the state machine keeps their commands in its own queue.
+/// Maximum number of appends that wait for their outcome. Further appends are refused, and the state machine keeps their
+/// commands in its own queue.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
 /// The log is purged in this many steps per segment.
 ///
-/// Small steps free the oldest file before the next file is due to be created, at half of a segment, so the old file is recycled
-/// instead. That is faster, because each sync of a new file also writes the file system's journal.
+/// The next file is created when the current segment is half full. Small steps free the oldest file before then, so that file is
+/// recycled instead. Recycling is faster, because each sync of a new file also writes the file system's journal.
 const PURGES_PER_SEGMENT: usize = 8;
 
 pub struct Config {
     /// Directory of the log. Nothing else may be in it.
     pub dir: PathBuf,
     pub start: Start,
-    /// Go on as the only member, although the cluster had others. For a cluster that has lost its quorum for good.
+    /// Continue as the only member, although the cluster had other members. For a cluster that has lost its quorum permanently.
     pub force_new_cluster: bool,
     /// Interval at which the leader shows that it is alive.
     pub heartbeat: Duration,
     /// Time without a message from the leader after which the others elect a new leader.
     pub election: Duration,
-    /// Sockets for the other members, already bound.
+    /// The sockets on which the other members connect, already bound.
     pub listeners: Vec<Listener>,
-    /// Learners that the cluster may have at a time.
+    /// Maximum number of learners that the cluster may have at a time.
     pub learners_max: usize,
     /// A member is added or removed only if a quorum of the resulting membership has been connected for this long. With zero,
     /// only the quorum right after the change counts, so learners can always be added. `None` turns the check off, and a change
     /// may then cost the cluster its quorum.
     pub connected_for: Option<Duration>,
-    /// Certificate for the other members. Needed if the members' peer URLs begin with `https`.
+    /// Certificate for the connections to and from other members. Needed if the members' peer URLs begin with `https`.
     pub tls: Option<TlsFiles>,
 }
 
@@ -96,11 +97,11 @@ pub struct Handle {
 struct Shared {
     inbox: Mutex<Inbox>,
     wake: Notify,
-    /// Appends without an outcome.
+    /// Number of appends that wait for their outcome.
     in_flight: AtomicUsize,
     /// True while the log waits for space on the disk.
     is_stalled: AtomicBool,
-    /// True from when this member's data is found to differ from the majority's until that data has been replaced.
+    /// Set when this member's data is found to differ from the majority's data, and cleared when it has been replaced.
     differs: AtomicBool,
     /// A copy of the leader's id in `view`, which callers can read for each request without a lock.
     leader: AtomicU64,
@@ -123,7 +124,7 @@ struct Inbox {
     installed: bool,
     /// Damage that the state machine has found in its data.
     damage: Option<String>,
-    /// Requests to other members, each with whether it is urgent and with its receiver. `None` means the leader.
+    /// Requests to other members, as (request, is urgent, receiver). A receiver of `None` means the leader.
     questions: Vec<(Question, bool, Option<u64>)>,
     changes: Vec<(Change, oneshot::Sender<Result<(), ProposeChangeError>>)>,
     transfer: Option<u64>,
@@ -164,7 +165,7 @@ impl Handle {
         }))
     }
 
-    /// Asks for a linearizable read. [`crate::Event::Readable`] answers this ticket and all before it.
+    /// Asks for a linearizable read. [`crate::Event::Readable`] answers this ticket and all earlier tickets.
     pub fn read_index(&self) -> ReadTicket {
         self.tell(|inbox| {
             inbox.last_read.0 += 1;
@@ -189,7 +190,7 @@ impl Handle {
         self.tell(|inbox| (inbox.installed, inbox.damage) = (true, None));
     }
 
-    /// Reports damage in the state machine's data. If there is another member, its data follows in an
+    /// Reports damage in the state machine's data. If there is another member, a copy of that member's data arrives later in an
     /// [`crate::Event::Install`].
     pub fn damaged(&self, damage: String) {
         self.tell(|inbox| inbox.damage = Some(damage));
@@ -385,12 +386,14 @@ impl Stopped {
         start.index == FOUNDING_INDEX && founders.len() > 1
     }
 
-    /// Sets the digest of a founder's state that has applied no entry, see [`crate::membership::Lineage`].
+    /// Sets the digest of the state with which a founder begins, before it has applied any entry.
+    /// See [`crate::membership::Lineage`].
     pub fn found_on(&mut self, digest: u64) {
         self.founding = digest;
     }
 
-    /// The last entry of the state machine that has been purged from the log. The state must contain all entries up to there.
+    /// The last entry that was meant for the state machine and has been purged from the log. The state must already contain all
+    /// entries up to this index.
     pub fn forgotten(&self) -> u64 {
         needed(&self.prepared.contents.start)
     }
@@ -401,7 +404,7 @@ impl Stopped {
         self.prepared.damage(applied).map(Damage::to_string)
     }
 
-    /// True if other members have the same data. If the log is damaged, this also checks that a quorum of them answers.
+    /// True if other members have the same data. If the log is damaged, this also checks that a quorum of those members answers.
     pub fn has_others(&self) -> bool {
         let answer = || {
             let answers = self.prepared.others_answer(self.tls.as_ref(), self.config.election);
@@ -473,7 +476,7 @@ impl Stopped {
     }
 }
 
-/// Ends the process of a member whose history differs from that of the others. Its data is left unchanged.
+/// Ends the process of a member whose history differs from that of the other members. Its data is left unchanged.
 pub fn stop_diverged(cause: &dyn std::fmt::Display, member: u64) -> ! {
     let reason = format!(
         "{cause}. The data of this member is unchanged. To keep the data of the others, remove this member from their cluster \

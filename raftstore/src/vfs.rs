@@ -18,7 +18,7 @@ pub trait Vfs: Clone + Send + Sync + 'static {
     /// Creates the file and reserves `bytes` of space for it. Fails if it exists.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Self::File>;
     fn open(&self, name: &str) -> io::Result<Self::File>;
-    /// Renames a file and replaces the file that had the new name, in one step.
+    /// Renames a file atomically, and replaces any file that already has the new name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     fn names(&self) -> io::Result<Vec<String>>;
@@ -69,7 +69,7 @@ impl Vfs for Disk {
         let file = options.open(self.dir.join(name))?;
         if bytes > 0 {
             match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
-                // Some file systems and sandboxes can't reserve space, or are interrupted each time. The file then grows with
+                // Some file systems and sandboxes can't reserve space, or interrupt every attempt. The file then grows with
                 // each write, which is slower but correct.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => {}
                 result => result?,

@@ -1,7 +1,8 @@
 //! The wire format of the messages between members.
 //!
-//! raft-rs has message types of its own. They are converted field by field, because their decoder must not see bytes from the
-//! network (RUSTSEC-2024-0437), and checked on the way in, because raft-rs panics on messages that no correct member sends.
+//! raft-rs has message types of its own. Messages are converted to those types field by field, because the decoder of raft-rs must
+//! not see bytes from the network (RUSTSEC-2024-0437). Incoming messages are also validated, because raft-rs panics on messages
+//! that no correct member sends.
 
 use crate::log::Kind;
 use crate::membership::Lineage;
@@ -37,10 +38,10 @@ pub struct Message {
     /// Term of the entry at `commit`. Heartbeats of older releases have none.
     #[prost(uint64, tag = "12")]
     pub commit_term: u64,
-    /// The sender needs a snapshot that goes at least this far, because its data is damaged.
+    /// The sender's data is damaged, so it needs a snapshot that reaches at least this index.
     #[prost(uint64, tag = "13")]
     pub request_snapshot: u64,
-    /// History of the sender. `None`: its release has no lineages.
+    /// Identifies the sender's history. `None` if the sender runs a release without lineages.
     #[prost(message, optional, tag = "14")]
     pub lineage: Option<Lineage>,
 }
@@ -165,7 +166,7 @@ impl Message {
         })
     }
 
-    /// Converts a received message, or nothing if no correct member would send it.
+    /// Converts a received message. Returns `None` if no correct member would send such a message.
     pub fn into_raft(self) -> Option<eraftpb::Message> {
         let (_, kind) = KINDS.into_iter().find(|(number, _)| *number == self.kind)?;
         let reads = matches!(kind, MessageType::MsgReadIndex | MessageType::MsgReadIndexResp);
@@ -228,7 +229,7 @@ impl Message {
         self.kind == 6
     }
 
-    /// True if the message must not wait behind large ones: everything but entries, their confirmations, and probes.
+    /// True if the message must not wait behind large messages: every kind except entries, their confirmations, and probes.
     pub fn is_urgent(&self) -> bool {
         self.kind > 2 && self.kind != PROBE
     }

@@ -33,7 +33,7 @@ impl Blocks {
         }
         let begin = batch.end.next_multiple_of(BLOCK_BYTES);
         self.reserved.start = self.reserved.end.min(begin + AHEAD_BYTES);
-        // Write block by block, because the kernel caches a large write as one unit and would go through all of it at each sync.
+        // Write block by block. The kernel caches a large write as one unit, and would process the whole unit at each sync.
         let mut blocks = (begin..self.reserved.start).step_by(BLOCK_BYTES);
         blocks.try_for_each(|offset| file.write_at(offset as u64, &[0; BLOCK_BYTES]))
     }

@@ -1,4 +1,4 @@
-//! Prints the records of a log as text. It only reads, so it is safe to use on the log of a running member.
+//! Prints the records of a log as text. This code only reads, so it is safe to use on the log of a running member.
 
 use super::open::read;
 use super::record::Kind;
@@ -6,7 +6,7 @@ use super::segment::{self, Owner};
 use crate::vfs::Vfs;
 use std::io::{self, Write};
 
-/// Prints every segment file with its records, one a line, and every damaged place.
+/// Prints every segment file with its records, one per line, and every damaged range.
 pub fn inspect(vfs: &impl Vfs, out: &mut impl Write) -> io::Result<()> {
     let mut sequences: Vec<u64> = vfs.names()?.iter().filter_map(|name| segment::sequence(name)).collect();
     sequences.sort_unstable();

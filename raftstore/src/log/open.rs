@@ -26,7 +26,8 @@ pub struct Checkpoint {
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Condition {
     /// The last entry that a state must have applied to continue from this checkpoint. The later entries up to the checkpoint are
-    /// membership changes and first entries of leaders, which the state machine never sees. `None`: the state needs all entries.
+    /// membership changes and the empty first entries of new leaders, which the state machine never sees. `None`: the state needs
+    /// all entries.
     #[prost(uint64, optional, tag = "15")]
     pub state: Option<u64>,
     /// Acts like a [`Kind::Quarantine`] record after the checkpoint. It is a field because a crash could lose a separate record.
@@ -58,9 +59,9 @@ pub struct Contents<F> {
     pub start: Checkpoint,
     pub entries: VecDeque<Slot<F>>,
     pub vote: Vote,
-    /// Damage may have hidden a newer vote. [`crate::machine`] finds out what the member may still promise.
+    /// True if damage may have destroyed a newer vote. [`crate::machine`] then works out in which terms the member may vote again.
     pub vote_is_lost: bool,
-    /// The highest index that the member may have confirmed, even if that entry has been lost.
+    /// The highest index that the member may have acknowledged to a leader, even if that entry has been lost.
     pub reached: u64,
     /// Snapshot that the state machine was about to install.
     pub incoming: Option<Checkpoint>,
@@ -188,15 +189,15 @@ impl<V: Vfs> Log<V> {
                 continue;
             };
             if segment::read_header(&bytes).is_none() {
-                // The records prove that this member owns the file. Rewrite the header, because a damaged identity file is
-                // restored from it.
+                // The records prove that this member owns the file. Rewrite the segment header, because a damaged identity file is
+                // restored from that header.
                 file.write_at(0, &segment::header(owner, sequence))
                     .and_then(|()| file.sync())
                     .map_err(io(&name))?;
                 tracing::warn!("the header of {} was damaged; rewriting it", vfs.describe(&name));
             }
             if let Some(before) = log.segments.back() {
-                // A segment begins only after the previous one was synced to its end, so a break in the chain is damage.
+                // A segment begins only after the previous one was synced to its end, so a break in the checksum chain is damage.
                 if first.header.previous != log.previous || before.sequence + 1 != sequence {
                     let file = vfs.describe(&segment::name(before.sequence));
                     let files = sequence.saturating_sub(before.sequence) as usize;
@@ -256,7 +257,7 @@ pub fn read(file: &impl VfsFile, end: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Replay of the records in their order. The newest record about an index or about the vote counts.
+/// Replays the records in their order. For each index, and for the vote, the newest record counts.
 struct Replay<F> {
     contents: Contents<F>,
     /// Index of the first entry in `contents.entries`.
@@ -287,7 +288,7 @@ impl<F> Replay<F> {
         for Found { offset, header } in records {
             let payload = offset + HEADER_BYTES..;
             let payload = &bytes[payload][..header.payload_bytes as usize];
-            // Only checkpoint records have a condition.
+            // Only checkpoint records have the extra fields of a `Condition`.
             let condition = || Condition::decode(payload).unwrap_or_default();
             let checkpoint = || Checkpoint {
                 index: header.index,
@@ -359,7 +360,7 @@ impl<F> Replay<F> {
     /// payload of an entry is damaged, `entry` is that entry's index.
     fn damage(&mut self, damage: Damage, bytes: usize, entry: Option<u64>) {
         let is_payload = entry.is_some();
-        // Damage of exactly a vote's size hides no entry, because an entry's payload is empty or longer than a vote's.
+        // Damage of exactly a vote record's size hides no entry, because an entry's payload is either empty or longer than a vote's.
         let hides_entries = !is_payload && bytes != HEADER_BYTES + VOTE_BYTES;
         self.contents.vote_is_lost |= !is_payload;
         self.contents.reached += if is_payload { 1 } else { bytes.div_ceil(HEADER_BYTES) as u64 };
@@ -385,15 +386,16 @@ impl<F> Replay<F> {
     }
 
     /// Joins the two parts of the log if no entry is missing between them. That is the case if the damaged record was older than
-    /// the log's start, or if a newer record has replaced it.
+    /// the log's start, or if a newer record has replaced the damaged record.
     fn close_hole(&mut self) {
         let Some(mut hole) = self.contents.hole.take() else { return };
         let start = self.contents.start.index;
-        // If a snapshot was received before the damage, the damage may hide its reset record, which voided the earlier entries.
+        // If a snapshot was received before the damage, the damage may hide the snapshot's reset record. That record made the
+        // earlier entries invalid.
         let may_lack_reset = !hole.repairable && self.contents.incoming.is_some();
         if self.contents.start.membership.is_empty() || self.contents.vote_is_lost || may_lack_reset {
-            // Keep the hole: the log's beginning, a reset or a vote may be lost. Without its vote, the member could vote twice
-            // in a term.
+            // Keep the hole: the log's beginning, a reset or a vote may be lost. If the member has lost its vote, it could vote twice
+            // in one term.
             self.contents.hole = Some(hole);
             return;
         }
@@ -402,12 +404,13 @@ impl<F> Replay<F> {
         }
         let next = hole.first + hole.entries.len() as u64;
         let before = (hole.first..=next).contains(&self.first).then(|| (self.first - hole.first) as usize);
-        // A hidden entry may have replaced an entry before the damage, unless the terms on both sides are the same.
+        // An entry that the damage hides may have replaced an earlier entry, unless the terms on both sides of the damage are equal.
         let fits = |before: &usize| {
             let term = before.checked_sub(1).map(|last| hole.entries[last].term);
             !hole.hides_entries || term.is_none_or(|term| term == self.contents.entries[0].term)
         };
-        // If the first part does not reach the start, the damaged record had moved the start, and the earlier files are gone.
+        // If the first part does not reach back to the log's start, then the damaged record had moved the start, and the earlier
+        // files are gone.
         let reaches_start = hole.first <= start + 1;
         if reaches_start
             && !self.contents.entries.is_empty()

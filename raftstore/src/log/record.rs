@@ -65,7 +65,7 @@ pub struct Header {
     pub previous: u32,
     pub payload_checksum: u32,
     pub payload_bytes: u32,
-    /// Place in the file at which the batch of this record begins. Everything before it was durable when the batch was written.
+    /// Offset in the file at which this record's batch begins. Everything before that offset was durable when the batch was written.
     pub batch: u32,
     pub kind: Kind,
     pub term: u64,

@@ -57,7 +57,7 @@ pub fn seed(owner: Owner, sequence: u64) -> u32 {
     crc32c::crc32c(&header(owner, sequence)[..32])
 }
 
-/// A valid record and its place in the file.
+/// A valid record and its offset in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
     pub offset: usize,
@@ -121,7 +121,7 @@ pub fn scan(seed: u32, bytes: &[u8]) -> Scan {
     }
 }
 
-/// The record at this place if its header and its payload verify.
+/// The record at this offset, if its header and its payload have valid checksums.
 pub fn record_at(seed: u32, bytes: &[u8], offset: usize) -> Option<Header> {
     let header = Header::read(seed, bytes.get(offset..)?)?;
     let payload = bytes.get(offset + HEADER_BYTES..offset + HEADER_BYTES + header.payload_bytes as usize)?;
@@ -142,9 +142,9 @@ fn next_record(seed: u32, bytes: &[u8], offset: usize) -> Option<usize> {
     places(bytes, offset).find(|place| record_at(seed, bytes, *place).is_some())
 }
 
-/// Places where a record could begin.
+/// Offsets at which a record could begin.
 fn places(bytes: &[u8], offset: usize) -> impl Iterator<Item = usize> + '_ {
     let end = bytes.len().saturating_sub(HEADER_BYTES - 1);
-    // A header has a kind from 1 to 7 and three zero bytes at offset 20. This cheap check rules out nearly all other places.
+    // A header has a kind from 1 to 7 and three zero bytes at offset 20. This cheap check rules out nearly all other offsets.
     (offset..end).step_by(8).filter(|place| matches!(bytes[place + 20..place + 24], [1..=7, 0, 0, 0]))
 }

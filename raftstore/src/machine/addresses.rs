@@ -1,8 +1,8 @@
-//! Tracks the addresses of the other members: those in the membership, and new addresses that members have moved to.
+//! Tracks the addresses of the other members: the addresses in the membership, and new addresses that members have moved to.
 //!
-//! A member with a new address announces it when it connects. The others pass it on, so one connection is enough for all members
-//! to find each other, even without a leader that could change the membership. An address is only a hint: the greeting, and the
-//! certificate if TLS is used, identify the member that answers there.
+//! A member with a new address announces it when it connects. The others pass the address on, so one connection is enough for all
+//! members to find each other, even without a leader that could change the membership. An address is only a hint: the member that
+//! answers there is identified by its greeting (the first message), and by its certificate if TLS is used.
 
 use super::Machine;
 use crate::membership::{Member, Membership};
@@ -59,7 +59,7 @@ impl<F: VfsFile> Machine<F> {
         }
     }
 
-    /// True if the member takes part and has been connected for this many ticks.
+    /// True if the member takes part in writes and has been connected for this many ticks.
     pub(super) fn is_connected(&self, id: u64, ticks: u64) -> bool {
         let lasts = |connections: &Connections| connections.since + ticks <= self.ticks;
         let is_old = ticks == 0 || self.addresses.connections.get(&id).is_some_and(lasts);
@@ -99,7 +99,7 @@ impl<F: VfsFile> Machine<F> {
         contacts
     }
 
-    /// Passes on the addresses that the membership lacks, once in each election timeout.
+    /// Tells the other members about new addresses that are not in the membership yet, once in each election timeout.
     pub(super) fn share_addresses(&mut self) {
         if !self.ticks.is_multiple_of(self.settings.election_ticks as u64) {
             return;

@@ -16,7 +16,7 @@ struct InFlight {
 pub struct Appends {
     in_flight: VecDeque<InFlight>,
     leadership: Option<Leadership>,
-    /// Number of the last leadership. Each leadership within one run has a different number.
+    /// Number of this member's last period as leader. Each such period since the process started has a different number.
     number: u64,
 }
 
@@ -55,8 +55,8 @@ impl Appends {
         self.in_flight.pop_front().map(|first| first.ticket)
     }
 
-    /// Removes the appends that this committed entry rules out. Terms never decrease along a log, so an entry rules out all
-    /// appends of earlier terms at its index or later.
+    /// Removes the appends that can no longer be committed, now that this entry is committed. Terms never decrease along a log,
+    /// so these are all appends of earlier terms at the entry's index or later.
     pub fn lost(&mut self, index: u64, term: u64) -> impl Iterator<Item = Ticket> + use<> {
         let first = self.in_flight.iter().position(|one| one.index >= index && one.term < term);
         let last = self.in_flight.iter().rposition(|one| one.term < term).map_or(0, |last| last + 1);

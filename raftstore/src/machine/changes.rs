@@ -1,7 +1,7 @@
 //! Membership changes: the checks before the leader proposes a change, and the effects of a committed change.
 //!
-//! [`Membership::after`] says whether a change is possible at all. The rules here check the current situation: enough members
-//! must have started and be connected.
+//! [`Membership::after`] says whether a change is possible at all. The rules here check whether it is safe at this moment: enough
+//! members must have started and be connected.
 
 use super::Machine;
 use crate::event::Event;
@@ -21,8 +21,8 @@ impl<F: VfsFile> Machine<F> {
     /// When the change isn't possible now, or could cost the cluster its quorum.
     pub fn change(&mut self, change: &Change) -> Result<(), ProposeChangeError> {
         self.check_change(change)?;
-        // A leader does not remove itself, because the others might never learn that the removal was committed. It hands over,
-        // and the next leader removes it.
+        // A leader does not remove itself, because the others might never learn that the removal was committed. It hands over
+        // the leadership, and the next leader performs the removal.
         if *change == Change::Remove(self.settings.id) && self.hand_over() {
             return Err(ProposeChangeError::NotLeader);
         }
@@ -89,7 +89,7 @@ impl<F: VfsFile> Machine<F> {
         after: &Membership,
     ) -> Result<(), ProposeChangeError> {
         let Some(ticks) = self.settings.connected_ticks else { return Ok(()) };
-        // A single member must be able to grow, although the second one starts only afterwards.
+        // A cluster of one member must be able to grow, although the second member starts only after it was added.
         if before.voters().count() == 1 {
             return Ok(());
         }
@@ -100,9 +100,10 @@ impl<F: VfsFile> Machine<F> {
         let connected = |ticks| after.voters().filter(|member| self.is_connected(member.id, ticks)).count();
         let is_quorum = match change {
             Change::Add(member) if member.learner && ticks == 0 => true,
-            // Count the quorum as if the new member were a voter, because a learner will be promoted. It is not connected yet.
+            // Compute the quorum as if the new member were a voter, because a learner will be promoted later. The new member is
+            // not connected yet.
             Change::Add(_) => connected(ticks) > before.voters().count().div_ceil(2),
-            // Removing a member that takes no part cannot cost the quorum.
+            // Removing a member that takes no part in writes cannot cost the quorum.
             Change::Remove(id) if !self.takes_part(*id) => true,
             Change::Remove(_) => connected(ticks) >= after.quorum(),
             _ => connected(0) >= after.quorum(),
@@ -141,7 +142,7 @@ impl<F: VfsFile> Machine<F> {
         self.history.push(index, Arc::clone(&after));
         if after.member(self.settings.id).is_none() && before.member(self.settings.id).is_some() {
             self.events.push(Event::Removed);
-            // Step down, because raft-rs panics when a leader that is no longer a member counts confirmations. The others elect
+            // Step down, because raft-rs panics when a leader that is no longer a member counts acknowledgements. The others elect
             // a new leader.
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, 0);

@@ -58,7 +58,8 @@ impl Cluster {
         Cluster::with(|id| Settings { connected_ticks, ..settings(id) })
     }
 
-    /// Creates founders whose states have these digests, without a leader. Each value of `run` gives another lineage name.
+    /// Creates founding members whose initial states have these digests, without a leader. Each value of `run` gives the cluster's
+    /// history another name (see `Lineage`).
     pub fn founded_on(founding: [u64; 3], run: u64) -> Cluster {
         Cluster::with(|id| Settings { founding: founding[id as usize - 1], run, ..settings(id) })
     }
@@ -145,7 +146,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// Lets a snapshot arrive. Its receiver is busy with it until the test calls [`Machine::installed`].
+    /// Delivers a snapshot. The receiver keeps installing it until the test calls [`Machine::installed`].
     pub fn arrive(&mut self, from: u64, (to, at): (u64, Position)) {
         let Position { index, term, membership } = at;
         let leader_term = self.machine(from).status().term;

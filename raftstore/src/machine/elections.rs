@@ -16,8 +16,8 @@ const FIRST_CALL: Duration = Duration::from_millis(20);
 /// Number of these early attempts. After them the election timeout has passed, and members start elections anyway.
 const CALLS_MAX: u32 = 6;
 
-/// Election timeouts after which an unfit member starts an election anyway, because it may be the only member with every entry.
-/// A leader with a full disk waits just as long between two attempts to hand over.
+/// Election timeouts after which an unfit member (see `is_unfit`) starts an election anyway, because it may be the only member
+/// with every entry. A leader with a full disk waits just as long between two attempts to hand over the leadership.
 const PATIENCE: u64 = 5;
 
 /// Multiplier whose products look random.
@@ -64,8 +64,8 @@ impl<F: VfsFile> Machine<F> {
         self.call.map(time_of)
     }
 
-    /// Called when another member connects. If this member has just started, the others may have too, so there is no need to wait
-    /// for the election timeout. Returns the delay after which to call [`Machine::stand`] once.
+    /// Called when another member connects. If this member has just started, the others may have just started too, so there is no
+    /// need to wait for the election timeout. Returns the delay after which to call [`Machine::stand`] once.
     pub fn first_call(&self) -> Option<Duration> {
         (self.call.is_none() && self.node.raft.leader_id == 0).then(|| time_of(self.turn_to_stand(0)))
     }
@@ -98,7 +98,8 @@ impl<F: VfsFile> Machine<F> {
         !self.is_behind_log() && !self.is_unsynced() && self.quarantine == 0 && self.may_deliver()
     }
 
-    /// True if another member would be a better leader.
+    /// True if another member would be a better leader: this member's disk is full, it is slow, or it has recently stepped down
+    /// because of its network links.
     fn is_unfit(&self) -> bool {
         let has_yielded = self.progress.yielded_at.is_some_and(|at| self.ticks < at + self.patience());
         self.is_full() || self.is_slow() || has_yielded
@@ -109,11 +110,11 @@ impl<F: VfsFile> Machine<F> {
         PATIENCE * self.settings.election_ticks as u64
     }
 
-    /// Delays the election of an unfit member, so that it stands only if no other member has won for a while. Called before each
-    /// tick of raft-rs.
+    /// Delays the election of an unfit member, so that it becomes a candidate only if no other member has won for a while.
+    /// Called before each tick of raft-rs.
     pub(super) fn put_election_off(&mut self) {
-        // Hold the election timer just short of the timeout, allowing for the one that the next tick adds. At that point
-        // raft-rs already considers the old leader gone, so this member still votes for others.
+        // Hold the election timer just short of the timeout, leaving room for the next tick. At that point raft-rs already
+        // considers the old leader gone, so this member still votes for others.
         let due = self.election_timeout() - 2;
         if self.node.raft.state == StateRole::Leader || self.node.raft.election_elapsed < due {
             self.put_off = 0;
@@ -126,7 +127,7 @@ impl<F: VfsFile> Machine<F> {
         }
     }
 
-    /// Position of this member among the voters that remain.
+    /// Position of this member among the voters other than `gone`. The voters start their elections in this order.
     fn turn_to_stand(&self, gone: u64) -> u32 {
         let membership = self.history.latest();
         let before = membership.voters().filter(|member| member.id != gone && member.id < self.settings.id);

@@ -22,7 +22,7 @@ const CACHED_BYTES_MAX: usize = 8 << 20;
 struct Stored<F> {
     kind: Kind,
     term: u64,
-    /// At least one of `payload` and `place` is present. Both are, from the write until the payload is evicted from memory.
+    /// At least one of `payload` and `place` is present. Both are present from the write until the payload is evicted from memory.
     payload: Option<Bytes>,
     place: Option<Place<F>>,
 }
@@ -61,7 +61,7 @@ pub struct Entries<F> {
     pub hard_state: HardState,
     /// Members in force at the point from which raft-rs starts.
     pub initial: Arc<Membership>,
-    /// Snapshots that can be sent, by receiver, and the receivers that wait for one.
+    /// Snapshots that can be sent, by receiver, and the receivers that wait for a snapshot.
     pub offers: RefCell<Offers>,
 }
 
@@ -86,7 +86,7 @@ impl<F: VfsFile> Entries<F> {
         let hard_state = HardState {
             term: contents.vote.term,
             vote: if broken(Rule::RememberVote) { 0 } else { contents.vote.member },
-            // Damage can have taken entries that the commit index covers. Applied entries are committed.
+            // Damage may have destroyed entries that the commit index covers. Applied entries are always committed.
             commit: contents.vote.commit.clamp(applied, last),
             ..HardState::default()
         };
@@ -145,7 +145,7 @@ impl<F: VfsFile> Entries<F> {
         }
     }
 
-    /// True if the entry is delivered to the state machine, which never sees membership changes or the first entry of a leader.
+    /// True if the entry is delivered to the state machine. Membership changes and the empty first entry of a leader are not.
     pub fn is_visible(&self, index: u64) -> bool {
         let stored = self.slot(index).and_then(|slot| self.stored.get(slot));
         stored.is_some_and(|stored| stored.kind == Kind::Entry && !stored.is_empty())
@@ -289,7 +289,7 @@ impl<F: VfsFile> Storage for Entries<F> {
         Ok(self.last())
     }
 
-    /// Offers the snapshot that was opened for this member, or asks for one to be opened.
+    /// Offers the snapshot that was opened for member `to`, or asks for a snapshot to be opened.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let mut offers = self.offers.borrow_mut();
         let at = offers

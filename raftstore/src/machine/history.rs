@@ -1,7 +1,7 @@
 //! The membership at each point of the log, from the log's start on.
 //!
-//! The log alone determines these memberships: its start record holds the first one, and each applied change entry leads to the
-//! next one. So nothing has to be kept in step with the state machine's own file.
+//! The log alone determines these memberships: its start record holds the first membership, and each applied change entry leads
+//! to the next. So nothing has to be kept consistent with the state machine's own file.
 
 use crate::log::{Checkpoint, Contents, Kind, Slot};
 use crate::membership::{Change, Membership};
@@ -23,7 +23,7 @@ pub struct Position {
 
 pub struct History {
     start: Position,
-    /// Indexes of applied changes, with the membership from there on. The first one is in force at the start of the log.
+    /// Indexes of applied changes, each with the membership from there on. The first membership applies at the start of the log.
     memberships: VecDeque<(u64, Arc<Membership>)>,
 }
 
@@ -42,8 +42,8 @@ impl History {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         let mut membership = Membership::decode(&start.membership[..]).map_err(invalid)?;
         if start.index == 0 {
-            // A member without data uses this membership only for the addresses. Forget its removals, because they come from the
-            // member's previous log and may never have been committed.
+            // A member without data uses this membership only for the addresses. Forget the list of removed members, because the
+            // removals come from the member's previous log and may never have been committed.
             membership.removed.clear();
         }
         let membership = Arc::new(membership);

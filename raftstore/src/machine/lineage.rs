@@ -1,9 +1,10 @@
 //! Keeps members with different histories from exchanging entries.
 //!
 //! Raft assumes that two entries with the same index and term are identical, which is true only within one history. Clusters that
-//! were founded with the same flags have the same ids, so every message carries its sender's [`Lineage`], and messages of another
-//! lineage are ignored. A member that finds the others in another history stops and keeps its data, because only an operator can
-//! tell which history is wanted. The exception is a founder without data, which has nothing to lose and takes the others' state.
+//! were founded with the same flags have the same ids, so every message carries its sender's [`Lineage`], which identifies the
+//! history. Messages of another lineage are ignored. A member that finds the others in another history stops and keeps its data,
+//! because only an operator can tell which history is wanted. The exception is a founding member without data, which has nothing
+//! to lose and takes the others' state.
 
 use super::{FOUNDING_INDEX, Machine};
 use crate::event::Role;
@@ -15,7 +16,8 @@ use raft::StateRole;
 use raft::eraftpb::Message;
 use std::collections::BTreeMap;
 
-/// Election timeouts for which a member looks for a leader of its own history, before a leader of another history makes it stop.
+/// Election timeouts during which a member looks for a leader of its own history. After that, a message from a leader of another
+/// history makes the member stop.
 const SEARCHED_TIMEOUTS: u64 = 3;
 
 /// Reason why a member can't continue with the others.
@@ -47,14 +49,14 @@ pub enum Divergence {
 pub struct Lineages {
     /// Digest of the state that this member began with; zero if it is unknown, or the state has been replaced.
     founding: u64,
-    /// Digest of the state that this founder without data waits for.
+    /// If this is a founding member without data: the digest of the other founders' state, which it waits for.
     awaited: Option<u64>,
-    /// True once the state machine has got an entry in this run.
+    /// True once the state machine has got an entry since the process started.
     pub has_applied: bool,
     has_had_leader: bool,
     /// The lineage in the last message of each member that was not ignored.
     heard: BTreeMap<u64, Option<Lineage>>,
-    /// Members whose messages are ignored, so that this is logged once.
+    /// Members whose messages are ignored. They are remembered so that the warning is logged only once.
     foreign: BTreeMap<u64, Divergence>,
     divergence: Option<Divergence>,
 }
@@ -81,7 +83,7 @@ impl<F: VfsFile> Machine<F> {
         self.history.latest().lineage.unwrap_or(Lineage { founding, name: 0 })
     }
 
-    /// True while this founder waits for the state of the others. It votes and confirms entries, but never leads.
+    /// True while this founding member waits for the state of the others. It votes and acknowledges entries, but never leads.
     pub(super) fn awaits_founding_state(&self) -> bool {
         self.lineages.awaited.is_some()
     }
@@ -111,12 +113,12 @@ impl<F: VfsFile> Machine<F> {
         self.lineages.has_had_leader |= self.node.raft.leader_id != 0;
         let leads_alone = matches!(self.role, Role::Leader(_)) && self.is_alone();
         if message.is_from_leader() && leads_alone && !self.history.latest().removed.contains(&message.from) {
-            // This member leads without any other vote, and so another leader means that two clusters accept writes.
+            // This member is the only member and leads, so a second leader means that two clusters accept writes.
             self.lineages.divergence = Some(Divergence::Refounded);
         }
         let mut difference = self.difference(message.lineage);
-        // An empty founder's own entries may still be committed by other empty founders. So it adopts another lineage only if
-        // it has no entries, or if a leader shows that the founders with data have a quorum.
+        // A founder without data may have entries that other such founders can still commit. So it adopts another lineage only
+        // if it has no entries, or if a message from a leader shows that the founders with data have a quorum.
         let is_free = message.is_from_leader() || self.node.raft.raft_log.last_index() == FOUNDING_INDEX;
         if difference.is_some() && self.is_empty_founder() && is_free && self.lineage().name == 0 {
             self.await_founding_state(message.lineage.unwrap_or_default().founding);
@@ -181,8 +183,8 @@ impl<F: VfsFile> Machine<F> {
         }
     }
 
-    /// Makes the leader propose a name for a history that has none. It waits while a member of an older release may take part,
-    /// because such a member drops the name from the snapshots that it sends, and could later choose a second name.
+    /// Makes the leader propose a name for a history that has no name yet. The leader waits while a member of an older release may
+    /// take part. Such a member drops the name from the snapshots that it sends, and could later choose a second name.
     pub(super) fn name_history(&mut self) {
         if !matches!(self.role, Role::Leader(_)) || self.node.raft.has_pending_conf() {
             return;
@@ -196,14 +198,15 @@ impl<F: VfsFile> Machine<F> {
         if !others.all(|member| heard.get(&member.id).map_or(!member.has_started(), Option::is_some)) {
             return;
         }
-        // Reuse a name that another member knows, unless this member still has its founding state and so cannot have missed one.
+        // Reuse a name that another member knows, unless this member still has its founding state. In that case it cannot have
+        // missed the entry with the name.
         let known = heard.values().flatten().find(|lineage| lineage.name != 0 && *founding == 0);
         let name = (self.settings.run ^ self.settings.id.rotate_left(32)).max(1);
         self.propose_change(&Change::Name(known.copied().unwrap_or(Lineage { founding: *founding, name })));
     }
 
     /// Returns true, and makes this member stop, if the leader's log differs from the entries committed here. Otherwise raft-rs
-    /// would panic, or confirm entries that it has never compared.
+    /// would panic, or acknowledge entries that it has never compared.
     pub(super) fn contradicts_committed(&mut self, append: &Message) -> bool {
         let (raft, log) = (&self.node.raft, &self.node.raft.raft_log);
         let places = append.entries.iter().map(|entry| (entry.index, entry.term));
@@ -218,7 +221,7 @@ impl<F: VfsFile> Machine<F> {
         contradicts
     }
 
-    /// True if a follower confirms entries that this leader has never had.
+    /// True if a follower acknowledges entries that this leader has never had.
     pub(super) fn confirms_too_much(&mut self, response: &Message) -> bool {
         let raft = &self.node.raft;
         let is_own = raft.state == StateRole::Leader && response.term == raft.term;

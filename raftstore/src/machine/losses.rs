@@ -1,7 +1,7 @@
-//! Handles members that have lost entries which they had confirmed, through damage or because their disk was rolled back.
+//! Handles members that have lost entries which they had acknowledged, through damage or because their disk was rolled back.
 //!
-//! Raft assumes that this never happens. Such a member doesn't vote until it has the entries again, and makes the leader probe
-//! again where their logs agree.
+//! Raft assumes that this never happens. Such a member doesn't vote until it has the entries again. It also makes the leader
+//! search again for the last entry that both logs share.
 
 use super::{Machine, quarantine_record};
 use crate::rules::{Rule, broken};
@@ -11,8 +11,8 @@ use raft::StateRole;
 use raft::eraftpb::Message;
 
 impl<F: VfsFile> Machine<F> {
-    /// Returns the index up to which a heartbeat may commit. A heartbeat commits only entries that this member has confirmed. So
-    /// if the log lacks those entries, or has others in their place, this member has lost them.
+    /// Returns the index up to which a heartbeat may commit. A heartbeat commits only entries that this member has acknowledged.
+    /// So if the log lacks those entries, or has other entries in their place, this member has lost them.
     pub(super) fn checked_commit(&mut self, heartbeat: &Message) -> u64 {
         let log = &self.node.raft.raft_log;
         let (commit, committed) = (heartbeat.commit, log.committed);
@@ -46,7 +46,7 @@ impl<F: VfsFile> Machine<F> {
         committed
     }
 
-    /// Tells the leader that this member has less of the log than it once confirmed. raft-rs doesn't expect such a loss, and
+    /// Tells the leader that this member has fewer entries than it once acknowledged. raft-rs doesn't expect such a loss, and
     /// would wait forever.
     pub(super) fn report_lost_entries(&mut self) {
         if self.quarantine > 0 {
@@ -54,7 +54,8 @@ impl<F: VfsFile> Machine<F> {
         }
     }
 
-    /// Handles a follower's report that it has lost the entries after `last`. The leader probes again where their logs agree.
+    /// Handles a follower's report that it has lost the entries after `last`. The leader searches again for the last entry that
+    /// both logs share.
     pub(super) fn note_lost_entries(&mut self, id: u64, last: u64) {
         self.incomplete.insert(id, self.ticks);
         if self.node.raft.state != StateRole::Leader {

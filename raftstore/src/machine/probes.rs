@@ -45,14 +45,15 @@ impl<F: VfsFile> Machine<F> {
             return;
         }
         for (id, ticks) in std::mem::take(&mut self.probes.unanswered) {
-            // Drop the probe of an unreachable member, which counts as failed anyway.
+            // Forget the probe of an unreachable member, because that member counts as failed anyway.
             if !self.hears(id) {
                 continue;
             }
             let answers = self.answers_heartbeats(id);
             let ticks = ticks + u64::from(answers);
             self.probes.unanswered.insert(id, ticks);
-            // Resend the probe, which may have been lost with a connection. Its ticks don't grow while it waits behind entries.
+            // Resend the probe, which may have been lost with a connection. `ticks` doesn't grow while the probe is queued behind
+            // entries.
             if answers && ticks.is_multiple_of(self.slow_ticks() + 1) {
                 self.send_probe(id, 0);
             }

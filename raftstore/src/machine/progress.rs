@@ -1,8 +1,8 @@
 //! Makes a leader step down (*yield*) if its disk, its network links or its state machine stall for an election timeout.
 //!
 //! A leader yields only to members that can do better, so each member reports when it is slow itself. If all disks hang at once,
-//! an election would gain nothing, so the leader stays and keeps serving reads. A follower also reports when entries are
-//! arriving, because a large entry takes long on a slow link under any leader.
+//! an election would gain nothing, so the leader stays and keeps serving reads. A follower also reports when entries are still
+//! arriving. That is not a stall, because on a slow link a large entry takes long under any leader.
 
 use super::Machine;
 use crate::rules::{Rule, broken};
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 /// commit can wait for two writes of a follower.
 const SLOW_PART: u64 = 3;
 
-/// An append counts as large from the size of the largest message divided by this number.
+/// An append counts as large if it has at least the maximum message size divided by this number.
 const LARGE_PART: usize = 16;
 
 /// Ticks within which a member that is reachable answers a heartbeat.
@@ -47,12 +47,13 @@ pub struct Progress {
     pub large_appends: BTreeMap<u64, ((u64, u64), u64)>,
     /// The last report of each member that is slow: its tick, and the ticks for which the member had made no progress.
     reports: BTreeMap<u64, (u64, u64)>,
-    /// Tick at which this member yielded because of its links. It cannot tell whether they work again until it leads again.
+    /// Tick at which this member stepped down because of its network links. It cannot tell whether the links work again until it
+    /// leads again.
     pub yielded_at: Option<u64>,
     yielded: Option<Stall>,
 }
 
-/// Counts the ticks for which an index has been behind without growing.
+/// Counts the ticks for which a log index has been below its target without growing.
 #[derive(Default)]
 struct Wait {
     index: u64,
@@ -67,7 +68,8 @@ impl Wait {
 }
 
 impl<F: VfsFile> Machine<F> {
-    /// Reports, before a tick, whether the state machine has been responsive since the previous tick. An idle one is responsive.
+    /// Reports, before a tick, whether the state machine has been responsive since the previous tick. An idle state machine
+    /// counts as responsive.
     pub fn state_machine_works(&mut self, works: bool) {
         self.progress.state_ticks = if works { 0 } else { self.progress.state_ticks + 1 };
     }
@@ -77,7 +79,7 @@ impl<F: VfsFile> Machine<F> {
         self.tell_leader(wire::RECEIVING, 0);
     }
 
-    /// Takes the reason why this member has yielded. Each reason is returned only once.
+    /// Takes the reason why this member has stepped down. Each reason is returned only once.
     pub fn take_stall(&mut self) -> Option<Stall> {
         self.progress.yielded.take()
     }
@@ -95,7 +97,7 @@ impl<F: VfsFile> Machine<F> {
             return;
         }
         let last = raft.raft_log.last_index();
-        // Count only while a quorum answers heartbeats. The election timeout handles an outage that stops those too.
+        // Count only while a quorum answers heartbeats. An outage that also stops heartbeats is handled by the election timeout.
         if hears_quorum {
             progress.commit.tick(raft.raft_log.committed, last);
         }
@@ -188,7 +190,7 @@ impl<F: VfsFile> Machine<F> {
     pub(super) fn note_receiving(&mut self, id: u64) {
         self.progress.followers.entry(id).or_default().ticks = 0;
         self.progress.large_appends.entry(id).and_modify(|(_, tick)| *tick = self.ticks);
-        // A probe is queued behind the entries, so restart its wait too.
+        // A probe message is queued behind the entries, so restart the probe's timer too.
         self.probes.unanswered.entry(id).and_modify(|ticks| *ticks = 0);
         if self.history.latest().voters().any(|voter| voter.id == id) {
             self.progress.commit.ticks = 0;
@@ -212,7 +214,7 @@ impl<F: VfsFile> Machine<F> {
         is_copy
     }
 
-    /// Ticks without progress that another member has reported lately.
+    /// The number of ticks without progress that member `id` has reported recently.
     fn reported(&self, id: u64) -> Option<u64> {
         let (at, ticks) = self.progress.reports.get(&id)?;
         (at + self.timeout() / 2 >= self.ticks).then_some(*ticks)
@@ -226,7 +228,7 @@ impl<F: VfsFile> Machine<F> {
         self.reported(id).is_some_and(|ticks| ticks >= self.timeout())
     }
 
-    /// True if a follower of this leader answers, confirms new entries, and applies them.
+    /// True if a follower of this leader answers, acknowledges new entries, and applies them.
     pub(super) fn takes_part(&self, id: u64) -> bool {
         let lags = self.progress.followers.get(&id).is_some_and(|wait| wait.ticks > self.timeout());
         self.is_active(id) && !lags && !self.reports_stalled(id) && !self.fails_probe(id)

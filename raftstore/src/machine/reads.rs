@@ -30,7 +30,7 @@ pub struct Reads {
     attempts: VecDeque<Attempt>,
     /// Ticks since the last attempt.
     ticks: u64,
-    /// Last ticket of each successful attempt, with the index that its readers must see.
+    /// The last ticket of each successful attempt, with the log index that the attempt's readers must see.
     confirmed: VecDeque<(u64, ReadTicket)>,
     answered: ReadTicket,
 }

@@ -26,7 +26,7 @@ impl<F: VfsFile> Machine<F> {
         true
     }
 
-    /// Asks the leader for a snapshot if the data is damaged. A leader hands over first.
+    /// Asks the leader for a snapshot if the data is damaged. If this member is the leader, it first hands over the leadership.
     pub(super) fn ask_for_snapshot(&mut self) {
         if !self.renewing || self.installing {
             return;
@@ -43,20 +43,21 @@ impl<F: VfsFile> Machine<F> {
         if asked_for != 0 && asked_for <= raft.raft_log.persisted {
             self.confirm_again(asked_for);
         }
-        // raft-rs refuses the request until there is a leader and this log has an entry of its term. The next tick asks again.
+        // raft-rs refuses the request until there is a leader and this log has an entry of the leader's term. The next tick
+        // asks again.
         let _ = self.node.request_snapshot();
     }
 
-    /// Forgets a snapshot request from an earlier term. The new leader's log can end before the requested index, and then it
-    /// would never send a snapshot.
+    /// Forgets a snapshot request from an earlier term. The new leader's log can end before the requested index, and then that
+    /// leader would never send a snapshot.
     pub(super) fn forget_snapshot_request(&mut self, term: u64) {
         if self.asked_in < term {
             (self.asked_in, self.node.raft.pending_request_snapshot) = (term, 0);
         }
     }
 
-    /// Confirms the entries up to `index` to the leader again. raft-rs confirms nothing while it waits for a snapshot, so if the
-    /// last confirmation was lost, the leader might never commit the entries that the snapshot must contain.
+    /// Acknowledges the entries up to `index` to the leader again. raft-rs acknowledges nothing while it waits for a snapshot. So if
+    /// the last acknowledgement was lost, the leader might never commit the entries that the snapshot must contain.
     fn confirm_again(&mut self, index: u64) {
         let raft = &self.node.raft;
         let confirmation = eraftpb::Message {
@@ -91,7 +92,7 @@ impl<F: VfsFile> Machine<F> {
         };
         let _ = self.node.step(message);
         self.turn();
-        // Drop the snapshot if raft-rs ignored it, which it does when this member already has those entries.
+        // Drop the snapshot if raft-rs ignored it. raft-rs does so when this member already has the snapshot's entries.
         self.arrived = None;
     }
 
@@ -165,7 +166,8 @@ impl<F: VfsFile> Machine<F> {
         self.node.mut_store().offers.get_mut().ready.push((to, Position { index, term, membership }));
     }
 
-    /// Cancels the offers to unreachable members, because an offer makes the log keep all entries after its snapshot.
+    /// Cancels the snapshots that were offered to unreachable members. While a snapshot is on offer, the log must keep all entries
+    /// after it.
     pub(super) fn forget_offers(&mut self) {
         let mut ready = std::mem::take(&mut self.node.mut_store().offers.get_mut().ready);
         ready.retain(|(id, _)| self.hears(*id));
@@ -189,8 +191,8 @@ impl<F: VfsFile> Machine<F> {
 /// Completes the installation of a snapshot that a crash interrupted after the state machine had switched to it.
 pub fn installed<F>(mut contents: Contents<F>, applied: Applied, records: &mut Vec<Record>) -> Contents<F> {
     let Some(incoming) = contents.incoming.take() else { return contents };
-    // A snapshot of the founding state has applied no entry, so it looks like the empty state that it was to replace. It
-    // counts as not installed, and the member gets it again.
+    // A snapshot of the founding state contains no applied entry, so it looks like the empty state that it should replace.
+    // Such a snapshot counts as not installed, and the member receives it again.
     let is_installed = applied.index > 0 && (needed(&incoming)..=incoming.index).contains(&applied.index);
     // If the log has this entry, no reset is needed: after an earlier crash, the member got the entries instead of the snapshot.
     let is_in_log = contents.term_at(incoming.index) == Some(incoming.term);

@@ -1,7 +1,7 @@
 //! Moves the leadership away from a member whose disk is full, as long as another member has space.
 //!
-//! A full member still votes, and confirms the entries that fit on its disk. At every tick it tells the leader that it is full,
-//! so that the leadership is not handed over to it. It starts an election only if no other member has won for a while.
+//! A full member still votes, and acknowledges the entries that fit on its disk. At every tick it tells the leader that it is
+//! full, so that it is not chosen as the next leader. It starts an election only if no other member has won for a while.
 
 use super::{Follower, Machine};
 use crate::vfs::VfsFile;

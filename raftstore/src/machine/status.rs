@@ -22,7 +22,7 @@ pub struct Status {
 pub struct Follower {
     pub id: u64,
     pub matched: u64,
-    /// True if the member takes part in writes: it answers, confirms new entries, and applies them.
+    /// True if the member takes part in writes: it answers, acknowledges new entries, and applies them.
     pub active: bool,
     pub receives_snapshot: bool,
     /// True if the member's disk is full.

@@ -1,9 +1,9 @@
 //! Recovers a safe term for a member that may have lost its newest vote to damage.
 //!
-//! Such a member could vote twice in a term, or confirm entries of an old leader after it had followed a newer leader. So it
+//! Such a member could vote twice in a term, or acknowledge entries of an old leader after it had followed a newer leader. So it
 //! stays inactive until every other member has reported its term. Members ask for votes and send entries only in a term that
-//! they have on disk, so the highest reported term is at least the term of this member's last promise. The member resumes in
-//! that term, but does not vote in it.
+//! they have on disk, so the highest reported term is at least the term of this member's last vote or acknowledgement. The member
+//! resumes in that term, but does not vote in it.
 //!
 //! Members that were removed are not asked, because they may be gone.
 
@@ -16,16 +16,16 @@ use prost::Message as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Election timeouts between two reports of members that don't answer.
+/// Election timeouts between two reports that list the members which have not answered.
 const AWAITED_TIMEOUTS: u64 = 30;
 
 /// The newest answer of each member: its term, and the members that it knows.
 pub type Answers = BTreeMap<u64, (u64, Membership)>;
 
 impl<F: VfsFile> Machine<F> {
-    /// Asks all other members for their terms, even those that have answered, because their answers change when members are added
-    /// or removed. The question and its answer carry the number of this run, because an answer to an earlier run can be older
-    /// than this member's last promise.
+    /// Asks all other members for their terms, even members that have answered, because the answers change when members are added
+    /// or removed. The question and its answer carry the number of this run of the process. An answer to an earlier run can be
+    /// older than this member's last vote or acknowledgement.
     pub(super) fn ask_for_terms(&mut self) {
         let (membership, from, index) = (self.history.latest(), self.settings.id, self.settings.run);
         let others = membership.members.iter().map(|member| member.id).filter(|id| *id != from);
@@ -87,7 +87,8 @@ impl<F: VfsFile> Machine<F> {
         members.retain(|id, _| !is_removed(id));
         let is_complete = members.keys().all(|id| *id == self.settings.id || answers.contains_key(id));
         if !is_complete {
-            // Also ask the members that only this member knows. They may never have been added, but they can know of others.
+            // Also ask the members that only this member knows. Their addition may never have been committed, but they may know
+            // further members.
             for member in self.history.latest().members.iter().filter(|member| !is_removed(&member.id)) {
                 members.entry(member.id).or_insert_with(|| member.clone());
             }

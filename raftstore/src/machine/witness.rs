@@ -1,7 +1,7 @@
 //! A witness is an ordinary voter that may be small or far away, so another member should lead.
 //!
-//! A witness stands for election only if a candidate lacks entries that the witness has, or if nobody else has won for an
-//! election timeout. As the leader, it brings another voter up to date and then hands over.
+//! A witness becomes a candidate only if another candidate lacks entries that the witness has, or if nobody else has won for an
+//! election timeout. If a witness becomes the leader, it brings another voter up to date and then hands over the leadership.
 
 use super::Machine;
 use super::space::can_relieve;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use std::{fmt, io};
 
-/// Records to write in one batch. The log is given one at a time.
+/// Records to write in one batch. The log performs one `Write` at a time.
 #[derive(Default)]
 pub struct Write {
     pub records: Vec<Record>,
@@ -34,7 +34,7 @@ pub struct Written<F> {
 }
 
 impl<V: Vfs> Log<V> {
-    /// Writes and syncs the batch, then releases the files that it made superfluous.
+    /// Writes and syncs the batch, then releases the files that the batch has made unnecessary.
     ///
     /// # Errors
     /// If the write can be retried, the error hands it back in [`WriteError::again`].
@@ -116,15 +116,17 @@ impl<F: VfsFile> Machine<F> {
         Some(Write { number, ..std::mem::take(&mut self.unwritten[0]) })
     }
 
-    /// Returns a record of the newest vote, with its commit index capped at `last`, the last entry that precedes it in the log.
-    /// With a higher commit index, a restart after a crash could treat old entries as committed that were about to be replaced.
+    /// Returns a record of the newest vote. Its commit index is capped at `last`, the last entry before this record in the log.
+    /// With a higher commit index, a restart after a crash could treat old entries as committed, although they were about to be
+    /// replaced.
     pub(super) fn vote_up_to(&self, last: u64) -> Record {
         let state = &self.node.store().hard_state;
         let last = if broken(Rule::CommitAfterEntries) { u64::MAX } else { last };
         vote_record(Vote { term: state.term, member: state.vote, commit: state.commit.min(last) })
     }
 
-    /// Returns records that repeat the newest vote and quarantine, for a write that releases the files which may hold them.
+    /// Returns copies of the newest vote and quarantine records. A write that releases files needs these copies, because the
+    /// originals may be in those files.
     pub(super) fn vote_again(&self) -> Vec<Record> {
         let records = [self.vote_up_to(u64::MAX), quarantine_record(self.quarantine)];
         if broken(Rule::CarryVoteOver) || self.answers.is_some() { Vec::new() } else { records.into() }
@@ -166,13 +168,13 @@ pub fn checkpoint(kind: Kind, at: &Position, mut condition: Condition) -> Record
 
 /// The last entry that a state must have applied to continue from this checkpoint.
 pub fn needed(at: &Checkpoint) -> u64 {
-    // A founded cluster begins with an empty state, or with the one that the founder had before.
+    // A newly founded cluster begins with an empty state, or with the state that the founding member had before.
     let otherwise = if at.index == FOUNDING_INDEX { 0 } else { at.index };
     Condition::decode(&at.membership[..]).ok().and_then(|condition| condition.state).unwrap_or(otherwise)
 }
 
-/// The position in the log from which a state continues. This is the log's start if the state lacks only entries that it
-/// never sees.
+/// The position in the log from which a state continues. This is the log's start if the state lacks only entries that are never
+/// delivered to the state machine.
 pub fn place(start: &Checkpoint, state: Applied) -> Applied {
     let reaches_start = (needed(start)..=start.index).contains(&state.index);
     if reaches_start { Applied { index: start.index, term: start.term } } else { state }

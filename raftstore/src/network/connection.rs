@@ -91,11 +91,15 @@ pub enum ConnectError {
     Io(#[from] io::Error),
     #[error("the member refuses the connection: {0}")]
     Refused(Refusal),
-    #[error("{0:?} is not the URL of a member: use http://HOST:PORT or unix://PATH (https:// or unixs:// for TLS)")]
+    #[error(
+        "{0:?} is not the URL of a member: use http://HOST:PORT or unix://PATH (https:// or unixs:// for TLS)"
+    )]
     Url(String),
     #[error("{0} needs TLS, and this member has no certificate for the other members")]
     NoTls(String),
-    #[error("{0} does not use TLS, but this member has a certificate: use https in all peer URLs, or in none")]
+    #[error(
+        "{0} does not use TLS, but this member has a certificate: use https in all peer URLs, or in none"
+    )]
     InTheClear(String),
     #[error("its certificate belongs to another member")]
     Certificate,
@@ -150,7 +154,7 @@ async fn connect_tcp(host_and_port: &str) -> io::Result<TcpStream> {
     let addresses = tokio::net::lookup_host(host_and_port).await?;
     let connected = race::first(addresses.map(TcpStream::connect).collect()).await;
     connected.map_err(|mut errors| {
-        // Report a refused connection first, because that says more than an unreachable network.
+        // Prefer the error "connection refused", because it says more than "network unreachable".
         errors.sort_by_key(|error| error.kind() != ErrorKind::ConnectionRefused);
         errors.into_iter().next().unwrap_or_else(|| ErrorKind::AddrNotAvailable.into())
     })
@@ -224,7 +228,7 @@ pub async fn may_be_member(socket: &Socket) -> bool {
     !matches!(peeked, Ok(Ok(length)) if first[..length] != MAGIC[..length])
 }
 
-/// Greets a caller. `check` decides from the greeting alone.
+/// Answers a caller's greeting. `check` decides from the greeting alone whether to accept the caller.
 pub async fn accept(
     socket: Socket,
     tls: Option<&Tls>,
@@ -264,7 +268,8 @@ async fn greet(
 }
 
 impl Greeting {
-    /// True if the certificate may speak for `member`. A roster exchange with an unknown member (id 0) accepts any certificate.
+    /// True if the certificate may speak for `member`. A request for the member list (roster) with an unknown member (id 0)
+    /// accepts any certificate.
     fn allows(&self, certificate: &CertificateDer<'_>, member: u64) -> bool {
         self.channel == Channel::Roster && member == 0 || speaks_for(certificate, self.cluster, member)
     }

@@ -88,8 +88,8 @@ impl Remote {
         membership.member(self.id).is_some() && others.all(|member| membership.removed.contains(&member.id))
     }
 
-    /// Reports that the member has exited, if its machine answers but nothing listens there. In all other cases the election
-    /// timeout decides.
+    /// Reports that the member has exited, if its machine answers but nothing listens there. In all other cases, only the election
+    /// timeout detects that the member is gone.
     pub(super) async fn check_for_exit(self) {
         let url = {
             let Addresses { listed, reached } = &*self.addresses();

@@ -1,4 +1,4 @@
-//! Requests from one member to another, mostly from a follower to the leader. The store doesn't look into them.
+//! Requests from one member to another, mostly from a follower to the leader. The store doesn't interpret their content.
 //!
 //! If the connection breaks after a request was sent, its outcome is reported as unknown. A request that was never sent is
 //! reported as not sent, because the caller can safely retry it.

@@ -1,6 +1,7 @@
 //! The *roster* is a cluster's id and membership, which any member gives out on request.
 //!
-//! A machine asks for it in order to join. A member that was refused as removed asks for it to check that claim.
+//! A machine asks for the roster in order to join. A member whose connection was refused because it has supposedly been removed
+//! asks for the roster to verify that claim.
 
 use super::connection::{
     Channel, ConnectError, Connection, Frames, GREETING_TIMEOUT, Greeting, Refusal, accept, connect,
@@ -51,8 +52,8 @@ async fn ask_at(url: &str, greeting: &Greeting, tls: Option<&Tls>) -> Result<Ros
         .map_err(|_| ConnectError::Timeout)??)
 }
 
-/// Asks the member at `url`, which has refused this member as removed, for its roster. Returns the roster if it confirms the
-/// removal. With TLS the roster is authenticated, whereas the refusal could have come from any machine.
+/// Asks the member at `url` for its roster, after it has refused this member as a removed member. Returns the roster if the
+/// roster confirms the removal. With TLS the roster is authenticated, whereas the refusal could have come from any machine.
 pub async fn confirming_removal(local: &Local, to: u64, url: &str) -> Option<Roster> {
     let Local { cluster, member, tls, .. } = local;
     let greeting = Greeting { channel: Channel::Roster, cluster: *cluster, from: 0, to, url: String::new() };

@@ -98,7 +98,8 @@ impl Tls {
         self.files.authority.is_some()
     }
 
-    /// Returns the current configurations, reloading changed files. If those can't be loaded, the last good ones stay in use.
+    /// Returns the current configurations, reloading changed files. If the files can't be loaded, the last good configurations
+    /// stay in use.
     pub fn configs(&self) -> Configs {
         let mut current = self.current.lock().expect("no holder of the TLS configuration panics");
         let now = stamps(&self.files);

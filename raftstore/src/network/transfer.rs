@@ -77,7 +77,7 @@ struct Chunks {
     ended: bool,
 }
 
-/// Counts a snapshot as under way until it is dropped.
+/// Counts a snapshot transfer as under way in the metrics, until this value is dropped.
 struct UnderWay<F: Fn(i64) -> Measured> {
     local: Arc<Local>,
     measured: F,
@@ -239,8 +239,8 @@ pub async fn receive(local: &Arc<Local>, from: u64, connection: Connection) -> i
     if local.snapshot_term.fetch_max(header.leader_term, Ordering::Relaxed) > header.leader_term {
         return Err(io::Error::other("a newer leader has sent a snapshot"));
     }
-    // The sender may have abandoned an earlier connection that still looks open here. End that connection, which then leaves
-    // what it has received in `local.partial`.
+    // The sender may have abandoned an earlier connection that still looks open here. End that connection. Its task then leaves
+    // the part of the snapshot that it has received in `local.partial`.
     local.snapshot_connected.send_replace(());
     let mut replaced = local.snapshot_connected.subscribe();
     let mut interrupted = local.partial.lock().await;

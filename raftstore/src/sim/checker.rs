@@ -74,7 +74,7 @@ impl Checker {
         }
     }
 
-    /// Members in force from an index on must be the same everywhere.
+    /// The membership that is in force from an index on must be the same on every member.
     pub fn members(&mut self, member: u64, index: u64, hash: u64) -> Result<(), Violation> {
         if index == 0 {
             // A new member only knows some addresses so far.

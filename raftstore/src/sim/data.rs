@@ -13,7 +13,7 @@ use bytes::Bytes;
 pub type NewData<'a> = &'a dyn Fn(u64) -> Option<Box<dyn Data>>;
 
 pub trait Data {
-    /// Reads the files at a start, and returns the last entry that they have. The log has forgotten its entries up to `needed`.
+    /// Reads the files at a start, and returns the last entry that they contain. The log no longer has the entries up to `needed`.
     fn open(&mut self, needed: u64) -> Result<Applied, Violation>;
 
     /// Simulates a crash in the middle of [`Data::save`], or of installing the snapshot `installing`.
@@ -25,10 +25,10 @@ pub trait Data {
     /// Copies the files as they are now. The copy is not open.
     fn copy(&self) -> Box<dyn Data>;
 
-    /// Evaluates a write on top of those that were evaluated before, and returns its effects.
+    /// Evaluates a write on top of the writes that were evaluated before, and returns its effects.
     fn evaluate(&mut self, term: u64, effect: Effect) -> Bytes;
 
-    /// Forgets the writes that were evaluated and not absorbed.
+    /// Forgets the writes that were evaluated but not applied.
     fn roll_back(&mut self);
 
     fn absorb(&mut self, at: Applied, effects: Bytes) -> Result<(), Violation>;

@@ -1,7 +1,7 @@
 //! A [`Vfs`] in memory that loses or tears unsynced writes when its machine crashes.
 //!
-//! It keeps the old bytes of every unsynced write. A crash decides for each sector of 512 bytes whether to restore them, and
-//! rolls the directory back to its state at the last sync or at any later moment. A test can make all operations fail after a
+//! It keeps the old bytes of every unsynced write. A crash decides for each sector of 512 bytes whether to restore the old bytes,
+//! and rolls the directory back to its state at the last sync or at any later moment. A test can make all operations fail after a
 //! given number, so that a crash can happen in the middle of a write.
 
 use super::random::Random;
@@ -20,7 +20,7 @@ pub struct SimDisk {
 #[derive(Default)]
 struct Names {
     live: BTreeMap<String, Arc<Mutex<Content>>>,
-    /// The directory at its last sync and after each change since, except for its current state, which is `live`.
+    /// The directory's earlier states: at its last sync, and after each change since. The current state is in `live` instead.
     earlier: Vec<BTreeMap<String, Arc<Mutex<Content>>>>,
     /// No file can grow.
     is_full: bool,

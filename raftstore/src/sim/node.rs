@@ -114,7 +114,7 @@ pub struct Run {
     last_ticket: u64,
     last_read: u64,
     pub membership: Membership,
-    /// Members whose address this one knows.
+    /// Members whose addresses this member knows.
     pub contacts: BTreeSet<u64>,
     pub replies: Vec<(Request, Reply)>,
     /// States that were pinned for snapshots, by receiver.

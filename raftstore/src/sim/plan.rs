@@ -67,7 +67,7 @@ impl Trouble {
         Trouble::OtherFounder,
     ];
 
-    /// True if this trouble lasts for the whole run. Such trouble is chosen more rarely, because it leaves time for few writes.
+    /// True if this fault lasts for the whole run. Such faults are chosen more rarely, because they leave time for only a few writes.
     pub(super) fn lasts(self) -> bool {
         matches!(self, Trouble::Distance | Trouble::SlowSyncs | Trouble::OtherFounder)
     }
@@ -78,9 +78,9 @@ pub struct Plan {
     pub seed: u64,
     pub trouble: BTreeSet<Trouble>,
     pub founders: u64,
-    /// Virtual time with trouble. A period without trouble follows, at most equally long.
+    /// Virtual time during which faults are injected. A period without faults follows, which is at most equally long.
     pub seconds: u64,
-    /// Only one member has trouble at a time. So a majority is always sound, and writes must go on.
+    /// If true, only one member has a fault at a time. So a majority is always healthy, and writes must continue.
     pub is_one_at_a_time: bool,
 }
 
@@ -98,7 +98,7 @@ impl Plan {
         }
     }
 
-    /// A plan with five founders and every temporary kind of trouble.
+    /// A plan with five founding members and every temporary kind of fault.
     pub fn harsh(seed: u64) -> Plan {
         let plan = Plan::new(seed);
         let happens = |trouble: &Trouble| !trouble.lasts() || plan.trouble.contains(trouble);

@@ -55,7 +55,7 @@ fn replay_a_seed() {
     first.unwrap();
 }
 
-/// Rules whose violation hundreds of seeds don't reveal, each with a scenario that does.
+/// Rules whose violation is not detected by hundreds of seeds, each with a scenario that detects it.
 const RARE: [(Rule, fn() -> bool); 9] = [
     (Rule::RememberVote, scenarios::votes_once),
     (Rule::AskForTerms, scenarios::follows_no_earlier_leader),

@@ -131,7 +131,8 @@ impl World<'_> {
                     node.run.as_ref().is_some_and(|run| run.machine.may_vote() && !run.is_damaged)
                 };
                 let voters = self.nodes[&node].run.as_ref().map_or(0, |run| run.membership.voters().count());
-                // Skip runs with a different founder: one that loses its state before the first entry can't tell that it had any.
+                // Skip runs in which one founder has different data. If that founder loses its state before the first entry, it
+                // can't tell that it ever had a state.
                 if voters >= 3 && !self.has(Trouble::OtherFounder) && self.nodes.values().all(whole) {
                     self.report.damaged += 1;
                     let damaged = self.nodes.get_mut(&node).expect("the id was picked");
@@ -187,7 +188,8 @@ impl World<'_> {
 
     /// Adds, promotes or removes a member.
     pub(super) fn administrate(&mut self) -> Result<(), Violation> {
-        // Change no members if one founder will stop because of its different data, or a quorum could come to depend on it.
+        // Do not change the membership if one founder will stop because of its different data. Otherwise a quorum could come to
+        // depend on that founder.
         let Some(leader) = self.leader().filter(|_| !self.has(Trouble::OtherFounder)) else { return Ok(()) };
         let Some(run) = &mut self.nodes.get_mut(&leader).expect("the leader exists").run else {
             return Ok(());

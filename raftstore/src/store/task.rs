@@ -1,7 +1,7 @@
-//! The thread of the store: it owns the machine and the connections, and carries out what the machine decides.
+//! The thread of the store: it owns the raft logic (`machine`) and the connections, and carries out the machine's decisions.
 //!
 //! The order is always the same: send, write, answer. While there are other members, another thread writes the log, so that
-//! heartbeats don't wait for the disk. A member that is alone writes in place, which saves two thread switches per batch.
+//! heartbeats don't wait for the disk. A member that is alone writes on this thread, which saves two thread switches per batch.
 
 use super::{Shared, View, stop_diverged};
 use crate::event::{CommittedEntry, Event, Install};
@@ -31,7 +31,7 @@ type Finished = (Log<Disk>, Result<Written<File>, WriteError>, Duration);
 type Opened = (u64, io::Result<Box<dyn SnapshotSource>>);
 type Answer = oneshot::Sender<Result<(), ProposeChangeError>>;
 
-/// Most incoming messages that are processed before the machine's answers are sent.
+/// Maximum number of incoming messages that are processed before the machine's answers are sent.
 const ARRIVALS_PER_TURN_MAX: usize = 256;
 
 /// Pause before retrying a write that failed for lack of space or of a file descriptor.
@@ -39,23 +39,23 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 pub struct Task {
     machine: Machine<File>,
-    /// Absent while another thread writes.
+    /// `None` while another thread writes to the log.
     log: Option<Log<Disk>>,
     writing: Option<JoinHandle<Finished>>,
-    /// A write that is tried again at this time. Nothing else is written before it.
+    /// A delayed write, and the time at which it is retried. Nothing else is written before it.
     delayed: Option<(Write, Instant)>,
     /// Creation of the log's next file.
     preparing: Option<JoinHandle<io::Result<Arc<File>>>>,
     network: Network,
     /// The last leader that was known.
     leader: u64,
-    /// Snapshots that are being opened, and those that wait until the machine sends them.
+    /// Snapshots that are being opened. The next field holds the opened snapshots until the machine sends them.
     opening: JoinSet<Opened>,
     sources: BTreeMap<u64, Box<dyn SnapshotSource>>,
     transfers: u64,
     /// For each member, when the oldest unanswered heartbeat was sent.
     heartbeats: BTreeMap<u64, Instant>,
-    /// When this member calls for an election, because it has started or the leader's process has ended.
+    /// The time at which this member starts an election. It is set after a start, and when the leader's process has ended.
     stand_at: Option<Instant>,
     /// The caller that waits for the proposed membership change.
     change: Option<Answer>,
@@ -63,9 +63,9 @@ pub struct Task {
     changes: Vec<(Change, Answer)>,
     /// Callers that wait until another member leads.
     resignations: Vec<oneshot::Sender<()>>,
-    /// When the store stops at the latest.
+    /// The deadline by which the store stops.
     stop_at: Option<Instant>,
-    /// Members that have refused this member's connections because it was removed.
+    /// Members that have refused this member's connections because this member was removed from the cluster.
     removed_by: BTreeSet<u64>,
     shared: Arc<Shared>,
     state_machine: Arc<dyn StateMachine>,
@@ -90,7 +90,8 @@ impl Task {
             opening: JoinSet::new(),
             sources: BTreeMap::new(),
             heartbeats: BTreeMap::new(),
-            // Start from the time, so that a receiver cannot mistake a new transfer for one from an earlier run of this member.
+            // Number the snapshot transfers from the current time, so that a receiver cannot mistake a new transfer for a transfer
+            // from an earlier run of this member.
             transfers: std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as u64),
             stand_at: None,
             change: None,
@@ -172,7 +173,7 @@ impl Task {
         }
     }
 
-    /// A leader stops after it has handed over, or when no member takes over in time.
+    /// A leader stops after it has handed over the leadership, or when no member takes over in time.
     fn has_stopped(&self) -> bool {
         let leads = self.machine.status().leader == self.shared.member;
         self.stop_at.is_some_and(|latest| !leads || self.machine.is_alone() || Instant::now() >= latest)
@@ -287,7 +288,7 @@ impl Task {
             self.resignations.extend(resignations);
         }
         if stop && self.stop_at.is_none() {
-            // raft gives a transfer one election timeout, which is at least five heartbeats.
+            // raft allows one election timeout for a leadership transfer, which is at least five heartbeats.
             let patience = if self.machine.hand_over() { 10 * heartbeat } else { Duration::ZERO };
             self.stop_at = Some(Instant::now() + patience);
         }
@@ -296,7 +297,7 @@ impl Task {
     /// Proposes a change, or queues it until the previous change is in force.
     fn change(&mut self, change: Change, answer: Answer) {
         let leads = self.machine.status().leader == self.shared.member;
-        // A member that is behind doesn't see that its change is in force, and asks for it again.
+        // A member that is behind doesn't see that its change is in force, and requests the same change again.
         let is_in_force = self.machine.is_in_force(&change);
         let result = match &self.change {
             _ if is_in_force => Ok(()),
@@ -306,7 +307,7 @@ impl Task {
         match result {
             Ok(()) if !is_in_force => self.change = Some(answer),
             Err(ProposeChangeError::Pending) => self.changes.push((change, answer)),
-            // The asker may have given up.
+            // The caller may have stopped waiting.
             result => drop(answer.send(result)),
         }
     }
@@ -351,7 +352,7 @@ impl Task {
         *self.shared.view.lock().expect("no holder of the view panics") = view;
         // Answer only now, so that the caller already sees the change in the view's membership.
         if let Some(result) = self.machine.take_change_result() {
-            // The asker may have given up.
+            // The caller may have stopped waiting.
             let _ = self.change.take().map(|answer| answer.send(result));
         }
     }
@@ -424,7 +425,7 @@ impl Task {
                 Event::Membership { membership, .. } | Event::Install(Install { membership, .. }) => {
                     self.network.set_members(membership);
                     self.network.set_contacts(self.machine.contacts());
-                    // Update the view first, because a read that the next event answers must see this membership.
+                    // Update the view first, because the next event can answer a read, and that read must see this membership.
                     let mut view = self.shared.view.lock().expect("no holder of the view panics");
                     view.membership = Arc::clone(membership);
                 }

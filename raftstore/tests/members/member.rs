@@ -27,7 +27,7 @@ pub struct State {
     pub committed: Vec<Ticket>,
     pub lost: Vec<Ticket>,
     pub readable: ReadTicket,
-    /// Snapshots that began to arrive, and those that were installed.
+    /// Number of snapshots that began to arrive. The next field counts the installed snapshots.
     pub transfers: usize,
     pub snapshots: usize,
     pub removed: bool,
@@ -133,7 +133,7 @@ impl Member {
         member
     }
 
-    /// Waits until the state fulfils the condition, and returns it.
+    /// Waits until the state fulfils the condition, and returns the state.
     pub fn wait(&self, what: &str, condition: impl Fn(&State) -> bool) -> State {
         let state = self.shared.state();
         let (state, result) =

@@ -100,7 +100,7 @@ fn write(members: &[Member], count: usize) {
     }
 }
 
-/// Changes the members as soon as the leader agrees.
+/// Changes the membership, retrying until the leader accepts the change.
 fn change(members: &[Member], change: &Change) {
     use ProposeChangeError::{NotCaughtUp, NotLeader, Unhealthy};
     while let Err(error) = run(members[leader(members).0].handle.change(change.clone())) {
@@ -131,7 +131,7 @@ fn three_members_agree_and_go_on_without_the_leader() {
         let read = member.handle.read_index();
         member.wait("a read on any member", |state| state.readable >= read);
     }
-    // A follower reaches the leader's state machine, and learns when the answer is missing.
+    // A follower's request reaches the leader's state machine, and the follower learns when no answer comes.
     let (at, _) = leader(&members);
     for member in &members {
         assert_eq!(run(member.handle.request("hello".into())).unwrap(), "hello: 20");
@@ -208,13 +208,13 @@ fn a_member_that_lost_the_others_for_good_goes_on_alone() {
     write(&alone, 1);
 }
 
-/// Serial number of the certificate that every authority has revoked.
+/// Serial number of the certificate that every CA has revoked.
 const REVOKED: u64 = 7;
-/// Serial numbers of certificates that are good for one side of a connection only.
+/// Serial numbers of certificates that are valid for only one side of a connection.
 const FOR_SERVERS: u64 = 1001;
 const FOR_CLIENTS: u64 = 1002;
 
-/// Writes an authority, and a certificate for 127.0.0.1 with each of the serial numbers.
+/// Writes a CA, and one certificate for 127.0.0.1 for each of the serial numbers.
 fn certificates<const N: usize>(dir: &TempDir, name: &str, serials: [u64; N]) -> [TlsFiles; N] {
     use rcgen::{
         BasicConstraints, CertificateParams, CertificateRevocationListParams, ExtendedKeyUsagePurpose, IsCa,
@@ -277,7 +277,7 @@ fn members_with_certificates_work_together_and_refuse_those_that_are_foreign_or_
     let [foreign] = certificates(&dir, "foreign", [1]);
     let mut seats = founders("https", 3, Some(good.clone()));
     let mut members: Vec<Member> = start(&seats[..2]);
-    // A member with these names refuses the certificates of the others.
+    // A member that allows only these names refuses the certificates of the other members.
     let names = AllowedNames { common: vec!["another".to_owned()], ..AllowedNames::default() };
     let choosy = TlsFiles { names, ..good };
     for refused in [foreign, revoked, choosy] {
@@ -329,7 +329,7 @@ fn greeting(stream: &mut TcpStream) -> std::io::Result<(u8, u64)> {
     Ok((fixed[9], u64::from_be_bytes(fixed[20..28].try_into().unwrap())))
 }
 
-/// Tells the members that call at this address that they were removed, until each has come back several times.
+/// Tells each member that connects to this listener that it was removed, until each has reconnected several times.
 fn pretend_to_have_removed(members: &[&Member], listener: &TcpListener) {
     // The member that used this listener left it non-blocking.
     listener.set_nonblocking(false).unwrap();
@@ -368,7 +368,7 @@ fn a_member_believes_that_it_was_removed_only_if_the_others_prove_it() {
         for member in &members {
             assert!(!member.wait("all entries", |state| state.entries.len() == 2).removed, "{scheme}");
         }
-        // A member that was away when it was removed learns it from the others.
+        // A member that was down when it was removed learns of its removal from the other members.
         change(&members, &Change::Remove(seats[2].id));
         seats[2].start(stopped).wait("the removal", |state| state.removed);
     }
@@ -437,7 +437,7 @@ fn a_member_with_a_full_disk_leaves_the_leadership_to_one_with_space() {
     let of = |members: &[Member], id| members.iter().position(|member| member.id() == id).unwrap();
     members[of(&members, full)].handle.set_full(true);
     let next = leads(&members[of(&members, full)], full).leader;
-    // The new leader hands over when it stops. If it picks the full member, that member passes the leadership on.
+    // The new leader resigns. If it picks the member whose disk is full, that member passes the leadership on.
     run(members[of(&members, next)].handle.resign());
     assert_ne!(members[of(&members, next)].handle.status().leader, next);
     members.remove(of(&members, next)).stop();
@@ -453,7 +453,7 @@ fn a_member_with_a_full_disk_leaves_the_leadership_to_one_with_space() {
 
 #[derive(Clone, Copy)]
 enum Fault {
-    /// The sender's connection ends in the middle, and the receiver's stays open.
+    /// The sender's connection ends in the middle of the snapshot, and the receiver's connection stays open.
     HalfOpen,
     FlippedBit,
     /// Every connection ends after one chunk.

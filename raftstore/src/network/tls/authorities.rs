@@ -2,8 +2,8 @@
 //!
 //! This module accepts the same certificates as Go, and therefore as etcd. webpki checks ordinary certificates, but refuses two
 //! kinds: CA certificates, such as one self-signed certificate that all members of a small group share, and X.509 version 1
-//! certificates, which `openssl x509` made until release 3.0. This module checks those itself. Such a certificate must be in the
-//! trusted list, or be signed directly by an authority in that list.
+//! certificates, which `openssl x509` made until release 3.0. This module checks these two kinds itself. Such a certificate must
+//! be in the trusted list, or be signed directly by an authority in that list.
 
 use super::{AllowedNames, TlsError, certificates};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
@@ -135,7 +135,7 @@ impl Authorities {
         check_purpose(&parsed, purpose)?;
         let has_signed = |authority| {
             parse(authority).is_ok_and(|authority| {
-                // Name constraints are not checked here, so an authority that has any is not accepted.
+                // Name constraints are not checked here, so an authority that has name constraints is not accepted.
                 may_sign(&authority)
                     && matches!(authority.name_constraints(), Ok(None))
                     && authority.subject().as_raw() == parsed.issuer().as_raw()
@@ -361,7 +361,7 @@ mod tests {
         let unknown = || [refused(CertificateError::UnknownIssuer), refused(CertificateError::UnknownIssuer)];
         assert_eq!(signed_by(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign]), unknown());
         assert_eq!(signed_by(|params| params.is_ca = IsCa::ExplicitNoCa), unknown());
-        // The names are the same, the keys are not.
+        // The two authorities have the same name, but different keys.
         assert_eq!(check(&authority(|_| {}).0, &authority(|_| {}).0), unknown());
     }
 }

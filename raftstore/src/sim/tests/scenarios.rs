@@ -119,7 +119,7 @@ pub fn commits_no_entries_instead_of_a_snapshot() -> bool {
     })
 }
 
-/// A member that has voted in a term, and lost that vote to damage, confirms nothing in an earlier term.
+/// A member that has voted in a term, and lost that vote to damage, acknowledges nothing in an earlier term.
 pub fn follows_no_earlier_leader() -> bool {
     const TERM: u64 = 0x0909;
     let disk = SimDisk::default();
