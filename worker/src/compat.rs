@@ -1,7 +1,7 @@
 //! Public items of earlier releases that this crate no longer uses, kept so that other programs still compile.
 //!
 //! The crate root re-exports the modules below at their earlier paths. Each submodule here holds the old items of one public
-//! module, which re-exports them.
+//! module, and that public module re-exports them.
 
 pub(crate) mod role;
 

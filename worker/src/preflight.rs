@@ -1,8 +1,8 @@
 //! Checks whether this host can run a node. `k0s sysinfo` shows the results, and every start runs the checks first.
 //!
-//! Invariant: the checks only read. Each gives one [`Finding`], and a node starts unless a finding is rejected or an error. The
-//! names and limits are upstream's, except that cgroup version 1 is a warning (`docs/reference/differences.md`). `host` queries
-//! the system, while `cgroups` and `kernel_config` read what the kernel offers to containers.
+//! Invariant: the checks only read. Each gives one [`Finding`], and a node starts unless a check rejects the host or ends in an
+//! error. The names and limits are upstream's, except that cgroup version 1 is a warning (`docs/reference/differences.md`). `host`
+//! queries the system, while `cgroups` and `kernel_config` read what the kernel offers to containers.
 
 mod cgroups;
 mod containerd;
@@ -77,7 +77,7 @@ pub fn examine(roles: Roles, data_dir: &Path, scope: Scope) -> Vec<Finding> {
     findings.0
 }
 
-/// Describes each program that containerd's settings name and that this machine lacks.
+/// Describes each program that is named in containerd's settings but is missing on this machine.
 #[doc(hidden)]
 pub fn missing_programs(data_dir: &Path) -> Vec<String> {
     Settings::read()
@@ -115,7 +115,7 @@ impl Finding {
     }
 }
 
-/// `Total memory: 512.0 MiB (warning: 1.0 GiB recommended)`.
+/// Formats a finding like `Total memory: 512.0 MiB (warning: 1.0 GiB recommended)`.
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.display_name)?;

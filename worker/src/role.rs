@@ -5,10 +5,10 @@
 //!                          └─► controller ports ─► worker profile ┘
 //! ```
 //! A start has three steps: `resolved` completes the [`Config`], `assembly` starts containerd and gets the worker profile, and `running`
-//! starts the kubelet and keeps the node working. [`Worker::stop`] has the order of a stop.
+//! starts the kubelet and keeps the node working. [`Worker::stop`] defines the order in which the parts stop.
 //!
-//! Invariant: pods outlive everything but a shutdown. Stopping, killing or restarting k0s, containerd or the kubelet leaves them running, and
-//! the next start finds them again. `controller` runs this in the same process as a control plane, or alone.
+//! Invariant: only a shutdown of the machine stops the pods. Stopping, killing or restarting k0s, containerd or the kubelet leaves them
+//! running, and the next start finds them again. The crate `controller` runs this role in the same process as a control plane, or alone.
 
 mod assembly;
 pub mod bootstrap;
@@ -121,7 +121,7 @@ pub enum WorkerError {
     Start(#[from] StartError),
 }
 
-/// Runs the processes of a worker. Dropping it kills them, but not the pods.
+/// Runs the processes of a worker. Dropping it kills those processes, but not the pods.
 #[derive(Debug)]
 pub struct Worker {
     launcher: Launcher,
@@ -168,11 +168,11 @@ impl Worker {
         self.group.board()
     }
 
-    /// Starts everything, calls `ready` when the kubelet runs, and keeps it running. Dropping this future leaves the processes to
-    /// [`Worker::stop`].
+    /// Starts everything, calls `ready` when the kubelet runs, and keeps the node running. If this future is dropped, the processes
+    /// keep running until [`Worker::stop`].
     ///
     /// # Errors
-    /// If this node cannot join, or a part does not start. Later trouble is logged and repaired.
+    /// If this node cannot join, or a part does not start. Later failures are logged and repaired.
     pub async fn run_with(
         &mut self,
         config: &Config,
@@ -197,7 +197,8 @@ impl Worker {
         }
     }
 
-    /// Stops the kubelet, then containerd, then the tasks, and last the ports that lead to the controllers. Pods keep running, unless the machine shuts down.
+    /// Stops the kubelet, then containerd, then the tasks, and last the ports that lead to the controllers. Pods keep running,
+    /// unless the machine shuts down.
     pub async fn stop(&mut self, within: Duration) -> Vec<StopError> {
         if let Some(runtime) = &self.runtime
             && shutdown::is_under_way().await

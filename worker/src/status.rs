@@ -36,7 +36,7 @@ pub struct Extended {
     pub reach: Option<Reach>,
 }
 
-/// The times, in RFC 3339, to which the cluster can be restored from its scheduled backups.
+/// The range of times, in RFC 3339, to which the cluster can be restored from its scheduled backups.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -50,7 +50,7 @@ pub struct Reach {
     pub is_continuous: bool,
     /// Start and end of the most recent gap in the backups. The cluster cannot be restored to a time in that gap.
     pub last_gap: Option<[String; 2]>,
-    /// Start and end of the last interval in which no controller sent changes. Those changes were sent later.
+    /// Start and end of the last interval in which no controller sent changes to the backup target. The changes were sent later.
     pub last_pause: Option<[String; 2]>,
 }
 
@@ -75,7 +75,7 @@ pub struct Status {
     pub cluster_config: serde_json::Value,
     #[serde(rename = "K0sVars")]
     pub k0s_vars: K0sVars,
-    /// Not in upstream: the database that holds the cluster's state, if it is one that controllers share.
+    /// Not in upstream: the database that holds the cluster's state, if the controllers share such a database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<Database>,
     /// Not in upstream: true if the start is complete and no problem prevents readiness. Absent from the status of earlier releases.
@@ -95,10 +95,10 @@ pub struct Status {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Backup {
-    /// RFC 3339: time of the newest archive in the target.
+    /// Time of the newest archive in the backup target, in RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_archive: Option<String>,
-    /// Age of the oldest change that the backup target lacks. Absent unless this controller sends the changes.
+    /// Age of the oldest change that the backup target lacks. Absent unless this controller sends the changes to the target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_seconds: Option<u64>,
 }
@@ -146,7 +146,7 @@ pub struct ConnectionStatus {
 pub struct Components {
     pub health_probes: BTreeMap<String, Vec<HealthProbe>>,
     pub events: BTreeMap<String, Vec<Event>>,
-    /// Not in upstream: everything that the supervisor knows, in the order of the start.
+    /// Not in upstream: everything that the supervisor knows about each component, in the order in which they start.
     #[serde(default)]
     pub components: Vec<ComponentStatus>,
 }

@@ -1,7 +1,7 @@
-//! Keeps the processes of a node running: starts, watches, restarts and stops them, and logs what they say.
+//! Keeps the processes of a node running: starts, watches, restarts and stops them, and logs their output.
 //!
-//! Invariant: a process that was started here is either watched by its [`Supervisor`], or dead, or (after a
-//! `kill -9` of k0s that it survived) recognised and ended by the next start. No other process is signalled.
+//! Invariant: a process that was started here is either watched by its [`Supervisor`], or dead. If it survives a `kill -9` of k0s,
+//! the next start recognises and ends it. No other process is signalled.
 //!
 //! ```text
 //! Group ──► Supervisor (handle) ──► its task ──► Spawner (the one thread that forks)

@@ -15,7 +15,7 @@ use crate::role::{Config, Worker, WorkerError};
 #[doc(hidden)]
 pub static OWN_RELEASE: OnceLock<u32> = OnceLock::new();
 
-/// The worker settings that exist in every release. [`Config`] has these and the newer ones.
+/// The worker settings that exist in every release. [`Config`] has these settings and those that were added later.
 #[derive(Debug, Clone)]
 pub struct Options {
     pub paths: Paths,
@@ -31,7 +31,7 @@ pub struct Options {
     pub pause_image: String,
     pub iptables_mode: ModeChoice,
     pub containerd_log_level: String,
-    /// The environment of k0s, which components inherit in part.
+    /// The environment variables of k0s. Components inherit some of them.
     pub environment: Vec<(String, String)>,
 }
 

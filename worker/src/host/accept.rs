@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 /// Pause after a failed `accept`, which usually means that the process has no free descriptor.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Runs `serve` in a task for each connection that `accept` returns. `name` is the server's name in the log. Runs until it is dropped,
-/// which cancels the tasks.
+/// Runs `serve` in a task for each connection that `accept` returns. `name` is the server's name in the log. The future runs
+/// until it is dropped, which cancels the tasks.
 pub async fn connections<C, A, S>(
     name: &str,
     connections_max: usize,

@@ -14,7 +14,7 @@ use crate::host::netlink::{ROUTE, dump, find};
 pub struct HostAddresses {
     /// Default of `spec.api.address`.
     pub address: IpAddr,
-    /// Every address that clients may use for this host. They are names in the server certificate.
+    /// Every address that clients may use for this host. They are listed in the server certificate.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -27,7 +27,7 @@ pub struct Interface {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InterfaceAddress {
     pub address: IpAddr,
-    /// True if the address is in the same subnet as an earlier one, or is a temporary IPv6 privacy address.
+    /// True if the address is in the same subnet as an earlier address, or is a temporary IPv6 privacy address.
     pub is_secondary: bool,
 }
 
@@ -72,7 +72,7 @@ impl InterfaceAddress {
     }
 }
 
-/// The wildcard address of the same family.
+/// The wildcard address of the same family as `like`.
 pub(crate) fn any_address(like: IpAddr) -> IpAddr {
     if like.is_ipv6() { [0_u8; 16].into() } else { [0_u8; 4].into() }
 }

@@ -33,13 +33,13 @@ pub(crate) fn client(config: Config) -> kube::Result<Client> {
     kube_client::build(config, Usage::Node)
 }
 
-/// Reason why a request failed.
+/// The reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failure {
     Unauthorized,
-    /// The server's certificate is from another CA than this node's.
+    /// The server's certificate was not issued by this node's CA.
     OtherCa,
-    /// The server's certificate is not valid at this machine's time.
+    /// The server's certificate is expired or not yet valid, according to this machine's clock.
     OtherTime,
     /// The server has answered with an error.
     Refused(String),
@@ -68,7 +68,7 @@ impl Failure {
         }
     }
 
-    /// True if waiting does not help.
+    /// True if a later retry would fail in the same way.
     pub fn is_final(&self) -> bool {
         matches!(self, Failure::Unauthorized | Failure::OtherCa | Failure::OtherTime)
     }

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use kube::core::Status;
 
-/// The ways in which Kubernetes and Helm begin to print an object: as JSON, as quoted JSON, and as a value of Go.
+/// The prefixes with which Kubernetes and Helm print an object: as JSON, as quoted JSON, and as a Go value.
 const OBJECT_STARTS: [&str; 5] = ["{\"", "{\\\"", "map[", "&value.", "&{"];
 
 /// The error and its causes, without repetitions.

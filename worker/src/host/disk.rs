@@ -10,7 +10,7 @@ use super::problems::{Reporter, Severity};
 use super::timed::Deadline;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// A round takes longer only if a disk does not answer.
+/// One round of checks exceeds this limit only if a disk does not answer.
 const ROUND_WITHIN: Duration = Duration::from_secs(60);
 const FULL_BYTES: u64 = 16 << 20;
 const FULL_INODES: u64 = 100;

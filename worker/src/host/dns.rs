@@ -22,9 +22,9 @@ const HEADER_BYTES: usize = 12;
 /// containerd keeps the network namespaces of pods here.
 const NETWORKS: &str = "/var/run/netns";
 const PODS_MAX: usize = 8;
-/// The limit for a query without EDNS.
+/// The maximum size of a reply to a query without EDNS.
 const REPLY_BYTES_MAX: usize = 512;
-/// The types of the records with IPv4 and IPv6 addresses.
+/// The DNS record types for IPv4 and IPv6 addresses.
 const A: u8 = 1;
 const AAAA: u8 = 28;
 
@@ -159,7 +159,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Starts a server that knows `api.test`. Under `wild` every name has an address, under `empty` every name exists without
-    /// one, and under `failing` every query fails.
+    /// an address, and under `failing` every query fails.
     pub async fn serve() -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let server = socket.local_addr().unwrap();
@@ -176,7 +176,7 @@ pub(crate) mod tests {
                 };
                 message[2..4].copy_from_slice(&[0x81, code]);
                 if let Some(last_byte) = last_byte.filter(|_| buffer[length - 3] == A) {
-                    // An alias of four bytes comes before the address.
+                    // An alias record with four bytes of data comes before the address record.
                     message[7] = 2;
                     message.extend([0xc0, 12, 0, 5, 0, 1, 0, 0, 0, 1, 0, 4, 2, b'a', b'b', 0]);
                     message.extend([2, b'a', b'b', 0, 0, A, 0, 1, 0, 0, 0, 1, 0, 4, 192, 0, 2, last_byte]);

@@ -2,7 +2,7 @@
 //! then in PATH.
 //!
 //! The k0s binary can embed all programs, including k0s itself (crate `payload`). A starting node unpacks them to `<data>/bin`
-//! ([`stage`]) and continues as the k0s that it unpacked. Other files in that directory are not used, because upstream k0s leaves
+//! ([`stage`]) and then executes the unpacked k0s. Other files in that directory are not used, because upstream k0s leaves
 //! the executables of its own release there.
 //!
 //! Invariant: a file that is the running k0s (reached through a link named `kubectl`) is skipped. Otherwise k0s would start
@@ -74,7 +74,7 @@ pub struct SearchPath {
     in_path: Vec<PathBuf>,
 }
 
-/// Path of the installed k0s binary: the one that this process was unpacked from, or else the running executable.
+/// Path of the installed k0s binary: the binary that this process was unpacked from, or else the running executable.
 pub fn installed_file() -> io::Result<PathBuf> {
     env::var_os(LAUNCHED_FROM).map_or_else(env::current_exe, |file| Ok(file.into()))
 }
@@ -90,10 +90,10 @@ fn bundle() -> PathBuf {
 
 /// Unpacks the programs embedded in the k0s binary to `<data>/bin`, once per release. The caller has locked the data directory.
 ///
-/// Embedded system images get a link in `<data>/images`, where a worker finds them like the user's own. If k0s itself is among
-/// the programs, this process re-executes the unpacked copy and starts again: a first start runs from memory, which takes 34 MB
-/// that the kernel can't reclaim. Pass `is_repeatable: false` to prevent that if the start has consumed input that it can't read
-/// again, such as stdin.
+/// Embedded system images get a link in `<data>/images`, where a worker finds them like the user's own image bundles. If k0s
+/// itself is among the programs, this process executes the unpacked copy and starts again. The reason is that a first start runs
+/// from memory, which takes 34 MB that the kernel can't reclaim. Pass `is_repeatable: false` to prevent the second start if the
+/// first has consumed input that can't be read again, such as stdin.
 pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
     let Some(payload) = Payload::open(&bundle())? else { return Ok(()) };
     let staged = paths.staged_bin_dir();
@@ -122,8 +122,8 @@ pub fn link_images(dir: &Path, paths: &Paths) -> Result<(), PayloadError> {
     linked.map_err(|source| PayloadError::Link { path: link, source })
 }
 
-/// Refuses directories of another user, and links that another user has put in their place. Unpacked files are recognised by their
-/// sizes only, so their content is as trustworthy as the directories.
+/// Refuses directories that belong to another user, and links that another user has put in place of the directories. Unpacked
+/// files are recognised only by their sizes, so their content can be trusted only if the directories can.
 fn check_owners(data_dir: &Path, staged: &Path) -> Result<(), UntrustedDirectory> {
     for path in [data_dir, staged] {
         let mut found = [fs::symlink_metadata(path), fs::metadata(path)].into_iter().flatten();
@@ -143,7 +143,7 @@ fn unpack(payload: &Payload, dir: &Path) -> Result<(), PayloadError> {
     payload.unpack_with_progress(dir, &|bytes| bar.inc(bytes))
 }
 
-/// Finds a tool of the host.
+/// Finds a program of the host in PATH.
 pub fn in_path(name: &str) -> Option<PathBuf> {
     directories_of(env::var_os("PATH").as_deref())
         .into_iter()

@@ -37,7 +37,7 @@ impl From<&User> for Owner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Access {
     pub mode: u32,
-    /// `None` leaves the file with the user who runs k0s: only root can give files away.
+    /// With `None`, the file belongs to the user who runs k0s. Only root can change a file's owner.
     pub owner: Option<Owner>,
 }
 

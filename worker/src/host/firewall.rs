@@ -12,8 +12,9 @@ use std::process::{Command, Stdio};
 use self::rule::{Rule, Verdict};
 use super::netlink::{self, NETFILTER, find};
 
-pub const REMEDY: &str = "allow that traffic; the manual's page Firewalls has rules for firewalld, ufw and nftables";
-/// The kernel's limit for chains that jump to each other.
+pub const REMEDY: &str =
+    "allow that traffic; the manual's page Firewalls has rules for firewalld, ufw and nftables";
+/// The kernel's limit for the depth of jumps between chains.
 const DEPTH_MAX: usize = 16;
 /// Name prefixes of the chains that pod networks create.
 const OF_PODS: [&str; 3] = ["KUBE-", "cali-", "CNI-"];
@@ -71,7 +72,7 @@ impl Firewall {
         };
         let mut tables = BTreeMap::new();
         let of_nft = nft_tables();
-        // Asking for a table that does not exist would create it.
+        // Listing a legacy table that does not exist would create the table.
         let has_legacy =
             std::fs::read_to_string("/proc/net/ip_tables_names").is_ok_and(|names| names.contains("filter"));
         let has_any = has_legacy || of_nft.contains(&("ip", "filter".to_owned()));
@@ -92,8 +93,8 @@ impl Firewall {
         Firewall(tables)
     }
 
-    /// Finds the first table that drops connections to these TCP ports or, on a node, the packets of pods, and describes what it
-    /// drops.
+    /// Finds the first table that drops connections to these TCP ports, and describes what it drops. On a node, a table that drops
+    /// the packets of pods counts too.
     pub fn drops(&self, ports: &[u16], is_node: bool) -> Option<String> {
         self.0.iter().find_map(|(name, table)| {
             let closed: Vec<_> =
@@ -153,7 +154,7 @@ impl Table {
         })
     }
 
-    /// True for a certain drop, false if the packet may be accepted, and `None` if it may leave the chain.
+    /// Returns true if the packet is certainly dropped, false if it may be accepted, and `None` if it may return from the chain.
     fn walk(&self, chain: &str, packet: Packet, depth: usize) -> Option<bool> {
         if OF_PODS.iter().any(|name| chain.starts_with(name)) {
             return (packet == Packet::OfPods).then_some(false);

@@ -1,7 +1,7 @@
 //! The running k0s instance: `<run>/k0s.yaml` describes it, and locks keep a second instance out of its directories.
 //!
-//! Invariant: at most one k0s uses a run directory or a data directory. A file whose lock is free is a leftover and is ignored.
-//! A node takes the locks when it starts; other commands read the file to find it.
+//! Invariant: at most one k0s uses a run directory or a data directory. If the lock is free, `k0s.yaml` is a leftover and is ignored.
+//! A node takes the locks when it starts; other commands read the file to find the running node.
 
 mod vars;
 
@@ -56,7 +56,7 @@ pub enum RuntimeConfigError {
 #[derive(Debug)]
 pub struct RuntimeLock {
     config: PathBuf,
-    /// The kernel releases the locks when these are closed, however the process ends.
+    /// The kernel releases the locks when these files are closed, no matter how the process ends.
     _locks: [File; 2],
 }
 
@@ -128,7 +128,7 @@ pub enum Instance {
 
 /// Finds the k0s that runs on this run directory.
 ///
-/// If another user wrote the runtime configuration file, its paths are replaced by `paths`. Otherwise
+/// If another user wrote the runtime configuration file, the paths in that file are replaced by `paths`. Otherwise
 /// `sudo k0s kubectl --data-dir ...` would execute that user's programs as root.
 pub fn of_running_instance(paths: &Paths) -> Result<Instance, RuntimeConfigError> {
     let config = &paths.runtime_config();

@@ -3,8 +3,8 @@
 //! ```text
 //! Base64( gzip( kubeconfig: URL and CA of the API to join through, and a bootstrap token for the user of the role ) )
 //! ```
-//! Invariant: the format is upstream's in both directions, so its tools can read and make tokens. A token is a secret: neither
-//! `Debug` nor an error shows it. The cluster knows the bootstrap token as a Secret, which `controller` keeps.
+//! Invariant: the format is upstream's, so upstream's tools can read our tokens and make tokens for us. A token is a secret: neither
+//! `Debug` nor an error shows it. The cluster stores the bootstrap token in a Secret, which the crate `controller` manages.
 
 use std::fmt;
 use std::io::{Read, Write};
@@ -38,7 +38,7 @@ const ALPHABET: &[u8; 36] = b"abcdefghijklmnopqrstuvwxyz0123456789";
 /// Name of the cluster and the context in the kubeconfig.
 const NAME: &str = "k0s";
 
-/// Role that the machine gets.
+/// The role in which the machine joins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Worker,
@@ -184,10 +184,10 @@ impl JoinToken {
         yaml(&document)
     }
 
-    /// Reads a token that was made for `role`. Line breaks in it and other text around it, such as quotes, do no harm.
+    /// Reads a token that was made for `role`. Line breaks in the token and other text around it, such as quotes, are ignored.
     ///
     /// # Errors
-    /// Names what is wrong without showing any part of the token.
+    /// The error names what is wrong without showing any part of the token.
     pub fn decode(text: &str, role: Role) -> Result<JoinToken, TokenError> {
         let compressed = compressed_in(text)?;
         let mut kubeconfig = String::new();
@@ -237,7 +237,7 @@ impl JoinToken {
     }
 }
 
-/// Finds the Base64 of gzip data in a text and decodes it. Words after it may add bytes, which gzip ignores.
+/// Finds the Base64 of gzip data in a text and decodes it. Words after the Base64 may add trailing bytes, which gzip ignores.
 fn compressed_in(text: &str) -> Result<Vec<u8>, TokenError> {
     let text: String = text.split_whitespace().collect();
     let Some(start) = text.find(GZIP_START) else {

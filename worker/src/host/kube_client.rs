@@ -1,6 +1,6 @@
 //! Builds every Kubernetes API client, and defines their timeouts.
 //!
-//! Invariant: no request waits for ever. Callers bring the address and the credentials.
+//! Invariant: no request waits for ever. Callers provide the address and the credentials.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -21,8 +21,8 @@ use tower::{BoxError, Service};
 
 /// Timeout for connecting to a server on this machine.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Timeout for a request and its whole reply. It outlasts the 34 s after which the API server gives up on a write, because the
-/// server's error names the slow webhook.
+/// Timeout for a request and its whole reply. It is longer than the 34 s after which the API server gives up on a write, so
+/// that the client receives the server's error, which names the slow webhook.
 const REQUEST_WITHIN: Duration = Duration::from_secs(36);
 /// Timeout for a whole watch. The API server is asked to end a watch within five minutes.
 const WATCH_WITHIN: Duration = Duration::from_secs(330);
@@ -44,9 +44,9 @@ pub enum Usage {
     TemporaryServer,
 }
 
-/// Must be called inside of a runtime, which the client's connections need.
+/// Must be called inside a Tokio runtime, which the client's connections need.
 pub fn build(mut config: Config, usage: Usage) -> kube::Result<Client> {
-    // With its default retries, kube would repeat a request for minutes while the API server cannot serve that kind of object.
+    // With its default retries, kube would repeat a request for minutes while the API server cannot serve the requested kind.
     config.default_retry = usage == Usage::TemporaryServer;
     Ok(match usage {
         Usage::Controller => {

@@ -11,7 +11,7 @@ use serde::Serialize;
 pub struct Kubeconfig<'a> {
     pub server: &'a str,
     pub ca_certificate: &'a str,
-    /// PEM texts.
+    /// PEM text, like `client_key`.
     pub client_certificate: &'a str,
     pub client_key: &'a str,
     pub cluster: &'a str,

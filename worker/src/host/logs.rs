@@ -31,15 +31,15 @@ use self::terminal::Terminal;
 use crate::host::paths::Paths;
 
 /// Environment variable that is set when k0s re-executes itself and repeats its start. The console then stays quiet until
-/// [`keep_in`], because the first process has already printed those lines.
+/// [`keep_in`] is called, because the first process has already printed the lines up to that point.
 pub const REPEATS_START: &str = "K0S_REPEATS_START";
 
 /// If this environment variable is `steps`, a pipe gets the same lines as a terminal. `make run` sets it.
 const CONSOLE: &str = "K0S_CONSOLE";
 
-/// Crates whose debug output drowns ours.
+/// Crates that write so much debug output that the output of k0s would be hard to find.
 const QUIET_CRATES: [&str; 6] = ["h2", "hyper", "hyper_util", "rustls", "tonic", "tower"];
-/// Target of the lines that components write.
+/// The `tracing` target of the lines that components write.
 const COMPONENT: &str = "component";
 /// Modules whose info-level lines are the steps that [`Console::Steps`] shows on a terminal.
 const STEPS: [&str; 2] = ["controller", "worker"];
@@ -104,12 +104,12 @@ pub fn install(console: Console, level: Level) {
     let filter = Targets::new()
         .with_default(if is_short { level } else { level.max(Level::INFO) })
         .with_targets(QUIET_CRATES.map(|name| (name, LevelFilter::from_level(level.min(Level::INFO)))))
-        // This crate logs every failed request as an error, but only its callers know which failures matter.
+        // `kube_client` logs every failed request as an error, but only its callers know which failures matter.
         .with_target("kube_client", LevelFilter::OFF);
     tracing_subscriber::registry().with(filter).with(output).init();
 }
 
-/// Writes the log to files from now on, beginning with the lines so far. The caller has locked the data directory.
+/// Writes the log to files from now on, beginning with the lines logged so far. The caller has locked the data directory.
 pub fn keep_in(paths: &Paths) {
     let Some(output) = OUTPUT.get().filter(|output| output.console != Console::Short) else { return };
     output.is_quiet.store(false, Ordering::Relaxed);
@@ -162,7 +162,7 @@ pub(super) fn draw(text: &str) {
     let Some(output) = OUTPUT.get() else { return };
     let queue = output.queue();
     let appears_or_ends = HAS_BAR.swap(!text.is_empty(), Ordering::Relaxed) == text.is_empty();
-    // Skip redraws while the queue is busy, so that they do not fill it while the terminal is stopped.
+    // Skip redraws while the queue is busy, so that redraws do not fill the queue while the terminal is stopped.
     if appears_or_ends || queue.is_idle() {
         queue.push(terminal::last_line(text));
     }
@@ -184,7 +184,7 @@ impl Output {
 
     fn print(&self, text: String) {
         let Some(queue) = self.queue.get() else {
-            // A closed console must not end k0s, and there is no other place to report it.
+            // A closed console must not end k0s, and there is no other place to report the error.
             io::stderr().write_all(text.as_bytes()).ok();
             return;
         };

@@ -7,11 +7,12 @@ use std::path::Path;
 
 /// On a machine with less memory than this, saving memory is worth the CPU time of more frequent garbage collection.
 const SMALL: u64 = 2 << 30;
-/// Percentage by which the heap of a Go program may grow until it is collected; Go's default is 100. `docs/reference/performance.md` has the effect.
+/// Percentage by which the heap of a Go program may grow before it is collected; Go's default is 100.
+/// `docs/reference/performance.md` shows the effect.
 const SMALL_GOGC: &str = "25";
 
-/// The environment of k0s, which its components inherit. On a small machine it has `GOGC`, unless the user has set it. Variables
-/// that are not UTF-8 are left out.
+/// The environment of k0s, which its components inherit. On a small machine `GOGC` is added, unless the user has set it.
+/// Variables that are not UTF-8 are left out.
 pub fn environment() -> Vec<(String, String)> {
     let own = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use procfs::process::MountInfo;
 
-/// The table of the calling thread, which may have a mount namespace of its own.
+/// The mount table of the calling thread, which may have a mount namespace of its own.
 pub const MOUNTINFO: &str = "/proc/thread-self/mountinfo";
 
 /// Returns all mounts in the kernel's order. If several mounts are on one path, the last is the visible one.

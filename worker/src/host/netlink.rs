@@ -1,6 +1,6 @@
 //! Requests to the kernel's network configuration, for hosts without the tools `ip` and `ipset`.
 //!
-//! One socket for each request. A message is a header, a fixed part that depends on its type, and attributes.
+//! Each request uses a new socket. A message is a header, a fixed part that depends on its type, and attributes.
 
 use std::io;
 
@@ -19,7 +19,7 @@ pub const GENERIC: Option<Protocol> = Some(netlink::GENERIC);
 
 const HEADER_BYTES: usize = 16;
 const ATTRIBUTE_HEADER_BYTES: usize = 4;
-/// The kernel fills at most 32 KiB at a time.
+/// The kernel returns at most 32 KiB for each read.
 const REPLY_BYTES_MAX: usize = 64 * 1024;
 
 const REQUEST: u16 = 1;
@@ -42,17 +42,17 @@ pub fn dump(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<Ve
     exchange(protocol, kind, REQUEST | DUMP, body)
 }
 
-/// Makes one change. The result has the messages that the kernel answers with, without their headers.
+/// Makes one change. Returns the kernel's reply messages, without their headers.
 pub fn change(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     exchange(protocol, kind, REQUEST | ACKNOWLEDGE, body)
 }
 
-/// Makes one object.
+/// Creates one object.
 pub fn create(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<()> {
     exchange(protocol, kind, REQUEST | ACKNOWLEDGE | CREATE, body).map(drop)
 }
 
-/// Makes one object, or changes it if it exists.
+/// Creates one object, or changes it if it exists.
 pub fn replace(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<()> {
     exchange(protocol, kind, REQUEST | ACKNOWLEDGE | CREATE | REPLACE, body).map(drop)
 }

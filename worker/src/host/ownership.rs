@@ -1,7 +1,8 @@
 //! Marker files that record which directories belong to k0s, so that `k0s reset` and `k0s restore` delete nothing else.
 //!
 //! An empty marker claims its whole directory. In a directory that also has other programs' files, the marker begins with the
-//! line `shared`. It then lists the entries that have a name that k0s uses but existed before k0s came, and so are not k0s's.
+//! line `shared`. The further lines list exceptions. An exception is an entry with a name that k0s uses, but it existed before k0s
+//! used the directory, so it does not belong to k0s.
 //!
 //! Invariant: a marker is written once and never changed. Starts and restores write markers. This module deletes nothing.
 
@@ -159,7 +160,7 @@ impl Directory<'_> {
         self.path.join(self.purpose.marker())
     }
 
-    /// The share that the marker records. A marker that another user could have put there does not count.
+    /// Returns the part of the directory that the marker claims. A marker that another user could have put there does not count.
     pub fn marked(self) -> Option<Share> {
         let marker = self.marker().symlink_metadata().ok()?;
         let directory = self.path.metadata().ok()?;
@@ -173,10 +174,10 @@ impl Directory<'_> {
         })
     }
 
-    /// Determines which part belongs to k0s in a directory that k0s has used without marking it.
+    /// Determines which part of a directory belongs to k0s, if k0s has used the directory without marking it.
     pub fn unmarked_share(self) -> Share {
         let is_default = self.purpose == Purpose::Run && self.path == Path::new(ROOT_RUN_DIR);
-        // Releases that wrote no markers kept no logs here.
+        // Releases that wrote no markers wrote no logs to this directory either.
         let has_foreign_logs = self.path.join("logs").exists() && !self.path.join("logs/k0s.log").exists();
         match is_default || self.has_only_own_names() && !self.is_for_everyone() && !has_foreign_logs {
             true => Share::Whole,
@@ -232,7 +233,7 @@ mod tests {
         names.iter().for_each(|name| fs::create_dir_all(dir.path().join(name)).unwrap());
         let directory = purpose.of(dir.path());
         directory.claim(Access::new(0o755)).unwrap();
-        // Later files and later starts change nothing.
+        // Files that are added later and later starts do not change the marker.
         ["later", "db"].iter().for_each(|name| fs::create_dir_all(dir.path().join(name)).unwrap());
         directory.claim(Access::new(0o755)).unwrap();
         directory.marked().unwrap()

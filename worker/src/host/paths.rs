@@ -1,6 +1,6 @@
 //! Paths of every file and directory of one node: the data directory, the run directory, and everything below them.
 //!
-//! Invariant: the only place that puts paths together; nothing is created or read here. The paths are upstream's
+//! Invariant: only this module builds these paths, and it creates and reads nothing. The paths are upstream's
 //! (`docs/reference/files-and-ports.md` lists them), so that tools written for upstream k0s find what they look for.
 
 use std::path::{Path, PathBuf};
@@ -67,7 +67,7 @@ impl Paths {
     /// Checks that a node can run with these paths.
     ///
     /// # Errors
-    /// If the kernel or a component would refuse a path later. Their own messages name neither the path nor the limit.
+    /// If the kernel or a component would refuse a path later. Their own error messages would name neither the path nor the limit.
     pub fn check(&self) -> Result<(), PathsError> {
         let given = [
             (Some(&self.data_dir), "--data-dir"),
@@ -97,7 +97,7 @@ impl Paths {
         Ok(())
     }
 
-    /// These paths with another run directory, which has the status socket at its usual place.
+    /// Returns these paths with another run directory. The status socket is at its default place in that directory.
     pub fn with_run_dir(&self, run_dir: PathBuf) -> Paths {
         Paths { status_socket: run_dir.join(STATUS_SOCKET), run_dir, ..self.clone() }
     }
@@ -114,12 +114,12 @@ impl Paths {
         self.data_dir.join("bin")
     }
 
-    /// Directory of the programs that `k0s fetch` has downloaded for a k0s binary that embeds none.
+    /// Directory of the programs that `k0s fetch` has downloaded, for a k0s binary without embedded programs.
     pub fn fetched_dir(&self) -> PathBuf {
         self.data_dir.join("programs")
     }
 
-    /// Directory with the record of the last upgrade and the backup taken before it.
+    /// Directory with the record of the last upgrade, and the backup that was taken before that upgrade.
     pub fn upgrade_dir(&self) -> PathBuf {
         self.data_dir.join("upgrade")
     }
@@ -169,7 +169,7 @@ impl Paths {
         self.data_dir.join("worker-profile.yaml")
     }
 
-    /// Images, snapshots and containers.
+    /// Directory of containerd's images, snapshots and containers.
     pub fn containerd_dir(&self) -> PathBuf {
         self.data_dir.join("containerd")
     }
@@ -232,7 +232,7 @@ impl Paths {
         self.pki("admin.conf")
     }
 
-    /// State files of the supervised processes, for the next start.
+    /// Directory of the state files of the supervised processes, which the next start of k0s reads.
     pub fn processes_dir(&self) -> PathBuf {
         self.run_dir.join("processes")
     }

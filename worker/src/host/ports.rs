@@ -1,7 +1,7 @@
-//! Checks before a start that the ports are free, and names the process that uses one.
+//! Checks before a start that the ports are free, and names the process that holds a port that is in use.
 //!
-//! Nothing stays bound, so another process can still take a port after the check. The error of the later attempt to listen then
-//! gets the name of that process.
+//! Nothing stays bound, so another process can still take a port after the check. The later attempt to listen then fails, and the
+//! name of that process is added to its error.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -30,7 +30,7 @@ pub struct PortClaim {
 )]
 pub struct PortInUse {
     pub claim: PortClaim,
-    /// `name (pid 123)`, if `/proc` shows it to this user.
+    /// The process that uses the port, as `name (pid 123)`, if `/proc` shows the process to this user.
     pub holder: Option<String>,
 }
 
@@ -49,7 +49,7 @@ fn is_taken(claim: &PortClaim) -> bool {
     match TcpListener::bind(SocketAddr::new(address, claim.port)) {
         Ok(_) => false,
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => true,
-        // This machine has no IPv6, so the wildcard is IPv4's.
+        // This machine has no IPv6, so use the IPv4 wildcard address.
         Err(_) if claim.address.is_none() => {
             TcpListener::bind(("0.0.0.0", claim.port)).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
         }
@@ -58,7 +58,7 @@ fn is_taken(claim: &PortClaim) -> bool {
     }
 }
 
-/// Adds the process that uses the port to the error of an attempt to listen on it.
+/// Takes the error of an attempt to listen on a port, and adds the name of the process that uses the port.
 #[doc(hidden)]
 pub fn name_holder(error: io::Error, address: Option<IpAddr>, port: u16) -> io::Error {
     let holder = (error.kind() == io::ErrorKind::AddrInUse).then(|| holder_of(address, port)).flatten();
@@ -95,7 +95,7 @@ pub(crate) struct Holder {
     pub cgroups: String,
 }
 
-/// The kernel lists listening sockets first, so the connections, of which there can be very many, are not read.
+/// Lists the listening sockets. The kernel prints them first, so reading stops before the connections, which can be very many.
 pub(crate) fn listeners() -> Vec<Listener> {
     let files = ["tcp", "tcp6"].into_iter().filter_map(|table| File::open(format!("/proc/net/{table}")).ok());
     let of_file = |file| BufReader::new(file).lines().skip(1).map_while(|line| Listener::parse(&line.ok()?));
@@ -116,7 +116,7 @@ impl Listener {
         Some(Listener { address: SocketAddr::new(address, port), inode: inode.parse().ok()? })
     }
 
-    /// True if another socket cannot listen on this port and address. `None` means all addresses.
+    /// True if this listener keeps another socket from listening on this port and address. `None` means all addresses.
     pub fn blocks(&self, address: Option<IpAddr>, port: u16) -> bool {
         let own = self.address.ip();
         self.address.port() == port

@@ -29,9 +29,9 @@ pub struct Problem {
     pub severity: Severity,
     /// Describes the problem and its likely cause.
     pub message: String,
-    /// Empty if the message says it all, or if waiting is enough.
+    /// What the operator should do. Empty if the message already says so, or if waiting is enough.
     pub remedy: String,
-    /// RFC 3339: when the subject last had no problem.
+    /// The time since which the subject has had a problem without interruption, in RFC 3339 format.
     pub since: String,
 }
 
@@ -41,14 +41,14 @@ pub enum Severity {
     NotReady,
     /// This machine is not ready yet, as is usual during a start.
     Waiting,
-    /// One thing does not work, and all others do.
+    /// One feature does not work, but everything else does.
     Error,
     /// Everything works, but something was ignored or will stop working.
     Warning,
 }
 
-/// Reports the problem of one subject, which has at most one at a time. Dropping the reporter removes the problem without
-/// logging.
+/// Reports the problem of one subject. A subject has at most one problem at a time. Dropping the reporter removes the problem
+/// without logging.
 #[derive(Debug)]
 pub struct Reporter {
     number: u64,
@@ -89,7 +89,7 @@ impl Reporter {
         }
     }
 
-    /// Reports the message, or resolves the problem if there is none.
+    /// Reports the message as a problem, or resolves the problem if the message is `None`.
     #[doc(hidden)]
     pub fn show(&self, severity: Severity, message: Option<String>, remedy: &str) {
         match message {

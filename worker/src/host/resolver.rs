@@ -1,7 +1,7 @@
 //! Resolves a name as the C library does for an application: with the servers, the search list and `ndots` of a `resolv.conf`.
 //!
-//! Unlike the C library, it tells which search domain has answered and which has not, so that `k0s check` and the status can
-//! name the domain. `dns` sends the queries.
+//! Unlike the C library, this resolver tells which search domains got an answer and which did not, so that `k0s check` and the
+//! status can name the domain. `dns` sends the queries.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,7 @@ use super::dns::{self, Answer};
 const PORT: u16 = 53;
 /// The C library and the kubelet ignore further servers.
 const SERVERS_MAX: usize = 3;
-/// The kubelet's limit.
+/// The kubelet's limit on the number of search domains.
 const DOMAINS_MAX: usize = 32;
 
 pub const WILDCARD_REMEDY: &str = "remove the wildcard record, or remove the domain from the line `search` in the node's /etc/resolv.conf, or \
@@ -22,7 +22,7 @@ pub const WILDCARD_REMEDY: &str = "remove the wildcard record, or remove the dom
 pub struct Resolver {
     pub(crate) servers: Vec<SocketAddr>,
     pub(crate) search: Vec<String>,
-    /// A name with fewer dots is tried with the search domains first.
+    /// A name with fewer dots than this is tried with the search domains first.
     ndots: usize,
 }
 
@@ -31,7 +31,7 @@ pub struct Resolver {
 pub struct Resolution {
     /// Empty if the name does not resolve.
     pub addresses: Vec<IpAddr>,
-    /// The search domain under which the addresses were found. `None` if they are those of the name itself.
+    /// The search domain under which the addresses were found. `None` if they were found for the name without a search domain.
     pub domain: Option<String>,
     /// The search domains that were tried earlier, and for which no server has answered.
     pub silent: Vec<String>,
@@ -63,7 +63,7 @@ impl Resolver {
         resolver
     }
 
-    /// Asks for all candidates at once, so that a silent search domain costs its time only once.
+    /// Queries all candidate names at once, so that the timeouts of search domains without an answer do not add up.
     pub async fn resolve(&self, name: &str) -> Resolution {
         let domains = self.domains_for(name);
         let ask = async |domain: &Option<&str>| match domain {

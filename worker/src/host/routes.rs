@@ -7,8 +7,7 @@ use std::net::IpAddr;
 use super::addresses::{interfaces_by_index, ip_address, is_global};
 use super::netlink::{self, ROUTE, find};
 
-pub const REMEDY: &str =
-    "narrow that route or renumber its network, or create the cluster again with other ranges in spec.network";
+pub const REMEDY: &str = "narrow that route or renumber its network, or create the cluster again with other ranges in spec.network";
 pub(crate) const OWN_PROTOCOL: u8 = 107;
 /// Size of `struct rtmsg`.
 const HEADER_BYTES: usize = 12;

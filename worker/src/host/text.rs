@@ -1,5 +1,5 @@
-//! Text from outside of k0s. It decodes a file as editors and shells save it (UTF-8 or UTF-16, with or without a byte order mark),
-//! and makes text safe to show on a terminal.
+//! Handles text from outside of k0s. Decodes a file as editors and shells save it (UTF-8 or UTF-16, with or without a byte order
+//! mark), and makes text safe to show on a terminal.
 
 use std::borrow::Cow;
 

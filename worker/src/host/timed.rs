@@ -11,19 +11,20 @@ use std::time::{Duration, Instant};
 
 use super::problems::{Reporter, Severity};
 
-/// The subject of the problem of a [`Deadline`].
+/// The subject under which a missed [`Deadline`] is reported.
 pub(crate) const OVERDUE: &str = "overdue work";
-/// The subject of the problem of a [`RepeatedFailure`].
+/// The subject under which a [`RepeatedFailure`] is reported.
 const REPEATED: &str = "repeated failure";
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Failures for a shorter time are usual while k0s or a server starts.
+/// How long an action must keep failing before it is reported. Shorter failures are usual while k0s or a server starts.
 const FAILING_FOR: Duration = Duration::from_secs(120);
-/// A series of failures ends after a pause of this length, because a watch that works again may have no event to report.
+/// An action counts as working again after this long without a failure. A success is not always recorded, because a watch
+/// that works again may have no event to report.
 const SERIES_ENDS_AFTER: Duration = Duration::from_secs(90);
 
 static SCHEDULED: Mutex<BTreeMap<u64, Scheduled>> = Mutex::new(BTreeMap::new());
 
-/// Reports a problem if it is not dropped in time. A loop creates one at the beginning of each round.
+/// Reports a problem if this value is not dropped in time. A loop creates a deadline at the beginning of each round.
 #[derive(Debug)]
 #[must_use = "dropping a deadline meets it"]
 pub struct Deadline {
@@ -38,7 +39,7 @@ pub struct RepeatedFailure(Key);
 #[derive(Debug)]
 struct Key(u64);
 
-/// A problem that exists from one time to another.
+/// A problem that is scheduled to begin at a certain time, and possibly to end at a later time.
 struct Scheduled {
     subject: &'static str,
     severity: Severity,
@@ -119,10 +120,10 @@ impl Drop for Key {
 }
 
 impl Scheduled {
-    /// Reports the problem if its time has come. Returns false if its time has passed.
+    /// Reports the problem once `from` is reached. Returns false once `until` has passed.
     fn update(&mut self, now: Instant) -> bool {
         let is_over = self.until.is_some_and(|until| until <= now);
-        // A series of failures counts only if a failure has occurred after `from`.
+        // Repeated failures are reported only if the last failure occurred at or after `from`.
         let begins = self.until.map_or(now, |until| until - SERIES_ENDS_AFTER) >= self.from;
         if begins && !is_over && self.reporter.is_none() {
             let reporter = self.reporter.insert(Reporter::new(self.subject));

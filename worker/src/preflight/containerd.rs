@@ -48,7 +48,9 @@ fn judge(file: &Path) -> Outcome {
     match (table.get("version").and_then(toml::Value::as_integer), moved) {
         (Some(version), _) if version > VERSION_MAX => Outcome::rejected(
             shown,
-            format!("version {version} is for a later containerd; the containerd of k0s reads versions up to {VERSION_MAX}"),
+            format!(
+                "version {version} is for a later containerd; the containerd of k0s reads versions up to {VERSION_MAX}"
+            ),
         ),
         (Some(3..), Some(section)) => Outcome::warning(
             shown,

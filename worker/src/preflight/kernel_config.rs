@@ -8,7 +8,7 @@ use super::{Findings, Outcome, Roles, Scope};
 
 use Need::{Optional, Required, Wanted};
 
-/// Settings of this kernel by option, without `CONFIG_`.
+/// This kernel's settings, keyed by the option's name without `CONFIG_`.
 #[derive(Debug)]
 pub(super) struct KernelConfig(BTreeMap<String, Setting>);
 
@@ -21,7 +21,7 @@ pub(super) enum Setting {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
-    /// A node does not start without it.
+    /// A node does not start without the option.
     Required,
     Wanted,
     /// Only some networks and kinds of services use the option, so only `k0s sysinfo` checks it.
@@ -133,7 +133,7 @@ pub(super) fn check(findings: &mut Findings, config: Option<&KernelConfig>, role
 }
 
 impl KernelConfig {
-    /// Reads the configuration from the first place that has one.
+    /// Reads the kernel's configuration from the first known location at which it exists.
     pub fn load() -> Option<KernelConfig> {
         let name = rustix::system::uname();
         let release = name.release().to_string_lossy();

@@ -1,6 +1,6 @@
 //! Checks that this machine is suitable for pods: its name, its network, and the file systems for containers and network plugins.
 //!
-//! Every failure is only a warning, because flags and settings that are not known here may compensate for it.
+//! Every failure is only a warning, because these checks do not know the flags and settings that may compensate for it.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Brings a node to the point where its kubelet can start: prepares the machine, starts containerd, imports the image bundles, and gets
 //! the worker profile.
 //!
-//! This is the second step of a start. The processes belong to the [`Worker`], so a step that fails leaves them to [`Worker::stop`].
+//! This is the second step of a start. The processes belong to the [`Worker`], so after a failed step [`Worker::stop`] stops them.
 
 use serde_json::{Map, Value};
 use tokio::sync::watch;

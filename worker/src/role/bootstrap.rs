@@ -5,8 +5,8 @@
 //!      └─► `name_claim` requests a certificate (TLS bootstrap), and the kubelet renews it from then on
 //!               └─► <data>/kubelet.conf: this node has joined; a token is not needed any more
 //! ```
-//! Invariant: `<data>/kubelet.conf` exists only after the cluster has issued a certificate, so a failed join is tried again. Files
-//! in the run directory are copies for the kubelet, which name the address that it shall connect to.
+//! Invariant: `<data>/kubelet.conf` exists only after the cluster has issued a certificate, so a failed join is tried again. The
+//! kubeconfigs in the run directory are copies for the kubelet. They contain the address to which the kubelet must connect.
 
 use std::fs;
 use std::io;
@@ -74,7 +74,7 @@ pub enum Join {
 pub struct ApiAccess {
     /// URL that the node was given.
     server: String,
-    /// The TLS server name (SNI) to send, if a proxy in front of the API routes by it.
+    /// The TLS server name (SNI) to send, if a proxy in front of the API routes connections by that name.
     server_name: Arc<OnceLock<String>>,
     /// The CA certificates as Base64 of their PEM text, as kubeconfigs store them.
     ca: Arc<Mutex<String>>,
@@ -134,12 +134,12 @@ impl ApiAccess {
             Join::Cluster(token) => ApiAccess::to_join(paths, kubelet_dir, token.as_ref())?,
         };
         let access = access.without_replaced_cas(&[])?.ok_or_else(replaced_ca)?;
-        // Remove certificates from an earlier membership of this or another cluster. They may no longer be accepted.
+        // Remove certificates from an earlier membership in this or another cluster. The cluster may no longer accept them.
         access.forget_certificates(paths)?;
         Ok(access)
     }
 
-    /// Credentials that may request a certificate: the token, else a prepared kubeconfig. Changes no file.
+    /// Returns credentials that may request a certificate: the token if there is one, or else a prepared kubeconfig. Changes no file.
     pub(super) fn to_join(
         paths: &Paths,
         kubelet_dir: &Path,
@@ -159,13 +159,14 @@ impl ApiAccess {
         Ok(ApiAccess { replaced: Certificate::read(&access.certificate()), ..access })
     }
 
-    /// Removes the CAs that a worker which trusts `trusted` may not take from a token. `None` if no CA is left.
+    /// Removes the token's CAs that were replaced or are older than the worker's current CAs (`trusted`). Returns `None` if no
+    /// CA is left.
     pub(super) fn without_replaced_cas(self, trusted: &[u8]) -> Result<Option<ApiAccess>, FileError> {
         let cas = ReplacedCas::read(&self.kubelet_dir)?.filter_token(&self.ca_certificate(), trusted);
         Ok((!cas.is_empty()).then(|| ApiAccess { ca: Arc::new(STANDARD.encode(cas).into()), ..self }))
     }
 
-    /// Records that this access takes the place of one that trusted the CAs `before`.
+    /// Records that this access replaces an earlier access, which trusted the CAs `before`.
     pub(super) fn note_replaced(&self, before: &[u8]) -> Result<(), FileError> {
         ReplacedCas::note_change(&self.kubelet_dir, before, &self.ca_certificate())
     }
@@ -196,7 +197,7 @@ impl ApiAccess {
         })
     }
 
-    /// True if both trust a common CA. During a CA rotation, a kubeconfig has both the old and the new CA.
+    /// True if `self` and `other` trust a common CA. During a CA rotation, a kubeconfig has both the old and the new CA.
     pub(super) fn shares_a_ca_with(&self, other: &ApiAccess) -> bool {
         let own = self.ca_certificate();
         let others = other.ca_certificate();
@@ -242,7 +243,7 @@ impl ApiAccess {
         &self.server
     }
 
-    /// `host:port` of that server.
+    /// `host:port` of the server that the node was given.
     pub fn server_address(&self) -> String {
         let authority = self.server.trim_start_matches("https://").split('/').next().unwrap_or_default();
         let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
@@ -279,8 +280,8 @@ impl ApiAccess {
         files::ensure_directory(&paths.kubelet_run_dir(), Access::new(DIRECTORY_MODE))?;
         let serving = certificates::serving_file(&self.kubelet_dir);
         if Certificate::read(&serving).is_none() || certificates::is_premature(&serving) {
-            // The kubelet does not start if a power cut has left this file empty, and keeps a certificate that was issued while
-            // the clock was ahead. It requests a new certificate if the file is missing.
+            // The kubelet does not start if a power cut has left this file empty. It also keeps using a certificate that was issued
+            // while the clock was ahead. If the file is missing, the kubelet requests a new certificate.
             remove(&serving)?;
         }
         let kubeconfig = paths.kubelet_kubeconfig_in_use();
@@ -308,21 +309,21 @@ impl ApiAccess {
         if waits {
             tracing::info!("this node has joined the cluster");
         }
-        // The kubelet does not sync the certificate, and from here on the node can't request another one.
+        // The kubelet does not sync the certificate to disk, and from here on the node can't request another certificate.
         files::sync(&self.certificate())?;
         write(&paths.kubelet_kubeconfig(), &self.with_certificate(&self.server))?;
         // Remove the bootstrap kubeconfig, whose token is no longer needed.
         Ok(remove(&bootstrap_copy(paths))?)
     }
 
-    /// Returns a client for k0s itself, which connects to `server`. It uses the node's own certificate as soon as that exists,
-    /// because a token can expire.
+    /// Returns a client for k0s itself, which connects to `server`. The client uses the node's own certificate as soon as the
+    /// certificate exists, because a token can expire.
     pub async fn client(&self, server: &str) -> Result<kube::Client, AccessError> {
         client(self.config(server).await?)
     }
 
-    /// Returns a client for the controller at `host:port`. It verifies the server's certificate against the same name as the
-    /// kubelet, which connects through loopback.
+    /// Returns a client for the controller at `host:port`. The client verifies the server's certificate against the same name as
+    /// the kubelet does when it connects through loopback.
     pub(super) async fn direct_client(&self, address: &str) -> Result<kube::Client, AccessError> {
         let mut config = self.config(&format!("https://{address}")).await?;
         config.tls_server_name.get_or_insert_with(|| "127.0.0.1".to_owned());
@@ -399,7 +400,7 @@ impl ApiAccess {
     }
 }
 
-/// The refusal of a token whose CAs [`ApiAccess::without_replaced_cas`] has removed.
+/// The error for a token from which [`ApiAccess::without_replaced_cas`] has removed every CA.
 pub(super) fn replaced_ca() -> AccessError {
     AccessError::Stale {
         reason: "the join token has a CA that this node's cluster has replaced, or one that is older than the node's CA".to_owned(),

@@ -1,6 +1,6 @@
 //! The kubelet's two certificates: its client certificate for the API server, and its serving certificate.
 //!
-//! The kubelet requests and renews both. It does not check them against the node's name, and does not start if one is damaged.
+//! The kubelet requests and renews both. It does not check them against the node's name, and does not start if either is damaged.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +17,7 @@ const FIRST: &str = "kubelet-client-first.pem";
 /// A certificate is overdue when less than 1/`OVERDUE_PART` of its lifetime is left. The kubelet renews it at the latest when a
 /// tenth is left, so renewal must be failing by then.
 const OVERDUE_PART: u32 = 12;
-/// The difference between two machines' clocks that is not taken for a corrected clock.
+/// A clock difference up to this size counts as normal skew between two machines, and not as a sign of a corrected clock.
 const SKEW_MAX: time::Duration = time::Duration::minutes(5);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub fn certificate_dir(kubelet_dir: &Path) -> PathBuf {
     kubelet_dir.join("pki")
 }
 
-/// The kubelet keeps the newest certificate under this name, with the key.
+/// Path of the file in which the kubelet keeps its newest client certificate, together with the key.
 pub fn client_file(kubelet_dir: &Path) -> PathBuf {
     certificate_dir(kubelet_dir).join("kubelet-client-current.pem")
 }

@@ -1,5 +1,5 @@
-//! Watches the worker profile, the machine and the container runtime while the node runs. When they change, it restarts the
-//! components that read them only at their start.
+//! Watches the worker profile, the machine and the container runtime while the node runs. After a change, this module restarts
+//! the components that read the changed setting only at their start.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -30,7 +30,7 @@ const PORTS_AGAIN: Backoff = Backoff::new(Duration::from_secs(2), RETRY_AFTER_MA
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// Interval of looking for changes of the machine.
 const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
-/// A round that takes longer is reported as overdue. It may have to restart both containerd and the kubelet.
+/// A round that takes longer than this is reported as overdue. One round may have to restart both containerd and the kubelet.
 const MACHINE_ROUND_WITHIN: Duration = Duration::from_secs(600);
 
 /// Follows changes to the list of controllers, and to the ports that lead to them. Most other changes to the profile take effect
@@ -81,7 +81,8 @@ pub(super) async fn follow_profile(
     }
 }
 
-/// Restarts containerd when its configuration changes, and the kubelet when the machine, its settings or its certificates change.
+/// Restarts containerd when its configuration changes. Restarts the kubelet when the machine, the kubelet's settings or its
+/// certificates change.
 pub(super) async fn follow_machine(
     group: &mut Group,
     mut runtime: Option<Runtime>,

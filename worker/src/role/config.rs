@@ -11,7 +11,7 @@ use super::kubelet::KubeletOptions;
 use super::profile::Source;
 use crate::host::paths::Paths;
 
-/// The configuration of a worker. Other crates make one with `Config::from(Options)`, and then set the further fields.
+/// The configuration of a worker. Other crates create it with `Config::from(Options)`, and then set the remaining fields.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -22,7 +22,7 @@ pub struct Config {
     pub profile: String,
     /// Minor release of Kubernetes: `1.37`.
     pub kubernetes_minor: String,
-    /// The number after `+k0s.` in the running release. A later release's pause image is used only if there is no other.
+    /// The number after `+k0s.` in the running release. A later release's pause image is used only if no other pause image exists.
     pub k0s_number: Option<u32>,
     /// URL of the user's own container runtime; `None` runs containerd.
     pub own_runtime: Option<String>,
@@ -32,7 +32,7 @@ pub struct Config {
     pub containerd_log_level: String,
     /// `--selinux`: containerd confines containers with SELinux.
     pub has_selinux: bool,
-    /// The environment of k0s, which components inherit in part.
+    /// The environment variables of k0s. Components inherit some of them.
     pub environment: Vec<(String, String)>,
 }
 

@@ -1,9 +1,9 @@
 //! Connects a node with its cluster: chooses its credentials, opens the port that leads to the controllers, and gets the worker profile.
 //!
-//! `identity` says when stored credentials are replaced, and `bootstrap` keeps them.
+//! `identity` decides when stored credentials are replaced, and `bootstrap` stores them.
 //!
-//! Invariant: a server that this node cannot verify never makes it return to an older CA or to its token. It can only make the
-//! node try a token with a later CA, which the operator has put there.
+//! Invariant: a server that this node cannot verify never makes the node return to an older CA or to its token. Such a server can
+//! only make the node try a token with a later CA, which the operator has put on the node.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ impl Connection {
         let has_token = given.is_some();
         let offered = given.map(|given| given.without_replaced_cas(&trusted)).transpose()?.flatten();
         let is_same_cluster = offered.as_ref().is_some_and(|offered| offered.shares_a_ca_with(&access));
-        // The controller that this node joined through may be gone, so also try the one that a new token names.
+        // The controller that this node joined through may be gone, so also try the controller that a new token names.
         let named = offered.as_ref().filter(|_| is_same_cluster).map(ApiAccess::server_address);
         let known = source.read_cache().unwrap_or_default().api_server_addresses;
         // Don't ask the cluster about an expired certificate, because the controllers may start later than this worker.
@@ -137,8 +137,8 @@ impl Connection {
         self.access.client(&self.server).await
     }
 
-    /// Gets the worker profile. If the worker is joining again, success proves that its token is valid, so it deletes its old
-    /// certificates.
+    /// Gets the worker profile. If the worker is joining again, success proves that its token is valid, so its old certificates
+    /// are deleted.
     pub async fn profile(&mut self, source: &Source) -> Result<NodeProfile, WorkerError> {
         loop {
             tokio::select! {
@@ -202,7 +202,7 @@ mod tests {
     use crate::host::join_token::{BootstrapToken, JoinToken, Role};
     use crate::host::paths::{PathChoices, Paths};
 
-    /// A worker that joined through a controller that is now gone, and a listener that plays the remaining controller.
+    /// A worker that joined through a controller that is now gone, and a listener that simulates the remaining controller.
     struct Joined {
         config: Config,
         source: Source,

@@ -27,7 +27,7 @@ use client::Client;
 use drop_ins::Texts;
 
 pub const NAME: &str = "containerd";
-/// Annotation of pods: those with the same value share one process that holds their containers (the shim).
+/// A pod annotation. Pods with the same value share one shim (the process that holds their containers).
 pub const SHIM_GROUP: &str = "io.containerd.runc.v2.group";
 
 /// First line of a file that k0s writes, as in upstream.
@@ -57,16 +57,16 @@ pub struct Containerd {
 }
 
 impl Containerd {
-    /// Writes the configuration, unless it is the user's, and describes the process.
+    /// Writes the configuration, unless the file belongs to the user, and returns the spec of the process.
     ///
-    /// The result's `files_generation` is a hash of all configuration files. After a change the spec therefore differs, and
+    /// The spec's `files_generation` is a hash of all configuration files. After a change the spec therefore differs, and
     /// applying it restarts containerd.
     pub fn component(&self) -> Result<ComponentSpec, ContainerdError> {
         let found = drop_ins::find(&self.paths.containerd_drop_ins());
         self.component_with(&found.into_iter().filter_map(|(path, text)| Some((path, text.ok()?))).collect())
     }
 
-    /// Like [`Containerd::component`], with these drop-ins in place of those in the directory.
+    /// Like [`Containerd::component`], but uses `drop_ins` in place of the files in the drop-in directory.
     pub(crate) fn component_with(&self, drop_ins: &Texts) -> Result<ComponentSpec, ContainerdError> {
         let paths = &self.paths;
         // containerd starts these two programs by name, so check that they exist.
@@ -121,7 +121,7 @@ pub(super) fn registries_dir(paths: &Paths) -> PathBuf {
 }
 
 /// Returns the setting that makes containerd read registry settings from `directory`. Empty if the user has configured another
-/// source, because containerd accepts only one.
+/// source of registry settings, because containerd accepts only one source.
 fn registries(drop_ins: &Texts, directory: &Path) -> String {
     let is_set = |registry: &toml::Value| {
         registry.get("config_path").is_some()
@@ -134,7 +134,7 @@ fn registries(drop_ins: &Texts, directory: &Path) -> String {
         .values()
         .flat_map(|text| text.parse())
         .any(|file| named_programs::sections(&file, "registry").any(is_set));
-    // containerd reads its default directories only with certain other settings, which a drop-in may have.
+    // containerd reads its default registry directories only if certain other settings are present. A drop-in may contain them.
     let may_use_default = !drop_ins.is_empty()
         && ["/etc/containerd/certs.d", "/etc/docker/certs.d"]
             .iter()
@@ -174,7 +174,7 @@ pub(crate) fn is_managed(config: &[u8]) -> bool {
 }
 
 /// True if this process may lower OOM scores. Containers of important pods get a lower OOM score than k0s has. In some virtual
-/// machines and containers not even root may set that, and every such container would then fail to start.
+/// machines and containers not even root may lower a score, and every container of such a pod would then fail to start.
 fn may_lower_oom_scores() -> bool {
     capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::SYS_RESOURCE))
 }

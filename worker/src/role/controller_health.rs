@@ -1,4 +1,4 @@
-//! Health of the controllers that a node knows, by their API servers' `/readyz`.
+//! Tracks the health of the controllers that a node knows, by probing `/readyz` of their API servers.
 //!
 //! A controller that accepts connections may still hang, or be cut off from the majority. Invariant: the controllers are never
 //! all avoided at once. A node that knows only one controller does not probe it. `load_balancer` acts on the result.
@@ -89,8 +89,8 @@ impl Probe for Readyz<'_> {
     }
 }
 
-/// Probes `servers`, and keeps the unhealthy ones in `avoided`. A problem is reported only for servers that the cluster has
-/// `listed`, because the controller that a node joined through may be gone for good.
+/// Probes `servers`, and keeps the unhealthy servers in `avoided`. A problem is reported only for servers that the cluster has
+/// `listed`, because the controller that a node joined through may be gone permanently.
 pub async fn follow<P: Probe>(
     mut servers: watch::Receiver<Servers>,
     listed: &watch::Sender<Servers>,

@@ -1,9 +1,9 @@
-//! Ports on loopback through which a node reaches the controllers of its cluster: one for the kubelet and k0s itself, and those of
-//! node-local load balancing, for pods of the host network.
+//! Ports on loopback through which a node reaches the controllers of its cluster. One port is for the kubelet and k0s itself. The
+//! ports of node-local load balancing are for pods of the host network.
 //!
-//! Invariant: the API server that the node was given stays in the list: it may be a load balancer of the user's, and the only one
-//! that this node can reach. A port stays open until the worker role stops, because the pods that use it are replaced one after the other.
-//! `role` says which controllers there are; `load_balancer` forwards the connections.
+//! Invariant: the API server that the node was given stays in the list of servers. It may be the user's own load balancer, and the only
+//! server that this node can reach. A port stays open until the worker role stops, because the pods that use it are replaced one after
+//! the other. `role` says which controllers there are; `load_balancer` forwards the connections.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -54,7 +54,7 @@ impl ControllerPorts {
         self.listen(0, self.api_servers.subscribe(), First::LastUsed).await
     }
 
-    /// Follows the worker profile: takes the controllers from it, and opens the ports of node-local load balancing if it is on.
+    /// Follows the worker profile: takes the controllers from it, and opens the ports of node-local load balancing if that is enabled.
     ///
     /// # Errors
     /// If a port cannot be opened. The next call tries again.
@@ -73,7 +73,7 @@ impl ControllerPorts {
         Ok(())
     }
 
-    /// Keeps the ports away from unhealthy controllers.
+    /// Keeps the ports from forwarding connections to unhealthy controllers.
     pub fn follow_health<'a>(&self, access: &'a ApiAccess) -> impl Future<Output = Infallible> + use<'a> {
         let servers = self.api_servers.subscribe();
         let listed = self.listed.clone();
@@ -91,7 +91,7 @@ impl ControllerPorts {
         self.open.clear();
     }
 
-    /// Merges the servers that this node was given with `others`. The given ones come first.
+    /// Merges the servers that this node was given with `others`. The given servers come first.
     fn servers(&self, others: &[String]) -> Servers {
         let mut others = BTreeSet::from_iter(others);
         others.retain(|other| !self.given.contains(other));

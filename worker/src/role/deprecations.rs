@@ -24,7 +24,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(5 * 60);
 /// Pause after a failure: the first attempts find no node, because the kubelet has not registered it yet.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// `server` is the URL at which this node reaches the API, `socket` is containerd's.
+/// `server` is the URL at which this node reaches the API. `socket` is the path of containerd's socket.
 pub async fn follow(access: &ApiAccess, server: &str, node: &str, socket: &Path) -> Infallible {
     let containerd = client::Client::new(socket);
     let failures = Failures::new("report the deprecations of containerd");
@@ -55,7 +55,7 @@ async fn report(api: &Client, node: &str, deprecations: &[Deprecation]) -> Resul
         let condition = json!({
             "type": CONDITION, "status": status, "reason": reason, "message": message, "lastTransitionTime": now,
         });
-        // A strategic patch merges conditions by type, which preserves those that the kubelet writes.
+        // A strategic merge patch merges conditions by type, which preserves the conditions that the kubelet writes.
         let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
         nodes.patch_status(node, &PatchParams::default(), &patch).await?;
     }

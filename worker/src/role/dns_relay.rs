@@ -19,7 +19,8 @@ use crate::status::problems::{Reporter, Severity};
 const VARIABLE: &str = "K0S_DNS_RELAY";
 const NAME: &str = "DNS relay";
 const PORT: u16 = 53;
-/// Limit on concurrent queries, and on connections. Further ones wait in the kernel's queue, and are dropped when that is full.
+/// Limit on concurrent queries, and on connections. Further queries and connections wait in the kernel's queue, and are dropped
+/// when the queue is full.
 const IN_FLIGHT_MAX: usize = 128;
 /// The largest size that resolvers announce with EDNS.
 const DATAGRAM_BYTES_MAX: usize = 4096;
@@ -60,7 +61,7 @@ async fn server() -> io::Result<IpAddr> {
         .ok_or_else(|| io::Error::other("/etc/resolv.conf names no server on loopback"))
 }
 
-/// Waits until the machine has another server on loopback.
+/// Waits until `/etc/resolv.conf` names a DNS server on loopback other than `old`.
 async fn replaced(old: IpAddr) {
     while !server().await.is_ok_and(|new| new != old) {
         sleep(RETRY_AFTER).await;

@@ -1,7 +1,7 @@
 //! Logs the errors of an action that a loop repeats until it works.
 //!
 //! Such an action usually fails for a while during a start, and the node's readiness already reports an unreachable API. So each error is
-//! logged at the level debug, and becomes a warning only when the action has kept failing. The status then shows it, too.
+//! logged at the level debug, and becomes a warning only when the action has kept failing. The status then shows the error, too.
 
 use std::sync::Mutex;
 use std::time::Duration;

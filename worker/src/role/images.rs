@@ -3,9 +3,8 @@
 //! ```text
 //! files in <data>/images ──► images each contains ──► import where containerd lacks one ──► label: pinned, and by which files
 //! ```
-//! Invariant: an image is pinned, so that the kubelet never deletes it, exactly as long as a file that contains it exists. The
-//! labels are upstream's and are stored in containerd, so a restart of k0s does not import an image again. `ctr` does the actual
-//! import.
+//! Invariant: an image is pinned exactly as long as some file contains it. The kubelet never deletes a pinned image. The labels are
+//! upstream's and are stored in containerd, so a restart of k0s does not import an image again. `ctr` does the actual import.
 
 mod archive;
 mod import;
@@ -30,7 +29,7 @@ use crate::role::containerd::client::{Client, Image, Target};
 use crate::status::problems::{Reporter, Severity};
 
 pub(super) const PINNED: &str = "io.cri-containerd.pinned";
-/// Image label with a JSON map from the path of each bundle to its modification time when it was imported.
+/// Image label with a JSON map from the path of each bundle to the modification time that the bundle had at its import.
 const SOURCES: &str = "io.k0sproject.ocibundle-paths";
 /// Interval of looking for new files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -54,7 +53,7 @@ pub fn names_in(file: &Path) -> io::Result<Vec<String>> {
     }
 }
 
-/// Held during an import, because containerd lists an image before it is known to be complete.
+/// Held during an import, because containerd lists an image before the image is known to be complete.
 pub(super) static IMPORTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 fn time_of(file: &fs::Metadata) -> String {
@@ -85,8 +84,8 @@ pub enum ImportError {
 }
 
 impl ImportError {
-    /// A file that is not meant to be a bundle is only a warning: checksums, signatures and macOS's `._` files often lie beside
-    /// one.
+    /// The failure is only a warning if the file is not meant to be a bundle. Checksums, signatures and macOS's `._` files often
+    /// lie beside a bundle.
     fn severity(&self) -> Severity {
         let is_hidden =
             |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
@@ -136,7 +135,7 @@ pub struct Bundles {
     pub progress: Progress,
 }
 
-/// Tracks which bundles are imported, and when to try the others again.
+/// Tracks which bundles are imported, and when to retry the other bundles.
 #[derive(Debug, Clone, Default)]
 pub struct Progress {
     /// Files whose images containerd has.
@@ -145,7 +144,7 @@ pub struct Progress {
     seen: Files,
     /// Time until the next attempt, which each scan counts down. `None` if nothing is left to do.
     next_attempt: Option<Duration>,
-    /// The pauses between attempts. `None` before this process's first attempt, which is repeated at the next scan if it fails.
+    /// The pauses between attempts. `None` before this process's first attempt. If the first attempt fails, the next scan repeats it.
     retry: Option<Backoff>,
     /// A reporter for each directory entry, and for the directory itself while it cannot be read.
     reporters: BTreeMap<PathBuf, Arc<Reporter>>,
@@ -180,8 +179,8 @@ impl Bundles {
         }
     }
 
-    /// Scans the directory, and updates if files have changed since the last update or that update failed. A file that has
-    /// changed since the last scan may still be incomplete, so the update waits for the next scan.
+    /// Scans the directory, and updates the images if files have changed since the last update or that update failed. A file that
+    /// has changed since the last scan may still be incomplete, so the update waits for the next scan.
     pub async fn look(&mut self) {
         let Some(files) = self.files() else { return };
         if files != self.progress.seen {
@@ -262,8 +261,11 @@ impl Bundles {
                     if unusable.is_empty() {
                         self.reporter(path).resolve();
                     } else {
-                        let message =
-                            format!("pods cannot use all images of {}: {}", path.display(), unusable.join(", "));
+                        let message = format!(
+                            "pods cannot use all images of {}: {}",
+                            path.display(),
+                            unusable.join(", ")
+                        );
                         let remedy =
                             "save images by name and tag, not by ID, and for this machine's architecture";
                         self.reporter(path).report(Severity::Warning, message, remedy);
@@ -307,7 +309,7 @@ impl Bundles {
 /// An image that came from bundles.
 #[derive(Debug, Clone, Default)]
 struct Pinned {
-    /// Path of each bundle that contains it, and the time of that file's modification.
+    /// Path of each bundle that contains the image, and that file's modification time.
     sources: BTreeMap<String, String>,
     other_labels: BTreeMap<String, String>,
 }

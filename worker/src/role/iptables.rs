@@ -4,9 +4,9 @@
 //! each other's rules. So the mode is chosen once, by what the host uses already. Links in `<data>/bin`, which comes first in
 //! PATH, lead to the program for that mode.
 //!
-//! If the host has its own iptables in PATH, that is used, with three exceptions: the user asks for a mode, the host's rules are
-//! in the other mode, or the host's program is in mode nft and older than ours. In mode nft, a release cannot always read the
-//! rules of a later one.
+//! If the host has its own iptables in PATH, that program is used, with three exceptions: the user asks for a mode, the host's rules
+//! are in the other mode, or the host's program is in mode nft and older than ours. In mode nft, an iptables release cannot always
+//! read the rules of a later release.
 
 use std::fs;
 use std::io;
@@ -21,7 +21,7 @@ use crate::host::files::FileError;
 
 const NAMES: [&str; 6] =
     ["iptables", "iptables-save", "iptables-restore", "ip6tables", "ip6tables-save", "ip6tables-restore"];
-/// Chains that the kubelet makes so that others can tell which mode a node uses.
+/// Chains that the kubelet creates so that other programs can tell which mode a node uses.
 const HINTS: [&str; 2] = ["KUBE-IPTABLES-HINT", "KUBE-KUBELET-CANARY"];
 
 /// `--iptables-mode`.
@@ -85,7 +85,7 @@ pub fn provide(choice: ModeChoice, search: &SearchPath, bin_dir: &Path) -> Resul
                 !is_older && in_use.is_none_or(|mode| mode == mode_of(&own))
             };
             if let Some(own) = search.find(NAMES[0]).ok().filter(|own| fits(own)) {
-                // A host may lack links for some of the names. Those fall back to its multi-call program.
+                // A host may lack links for some of the names. Those names fall back to the host's multi-call program.
                 let multi =
                     fs::canonicalize(own).ok().filter(|own| own.to_string_lossy().ends_with("-multi"));
                 return link(bin_dir, |name| search.find(name).ok().or(multi.clone()));
@@ -140,7 +140,7 @@ fn version(program: &Path) -> String {
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
-/// Releases before 1.8 name no mode, and are legacy.
+/// iptables releases before 1.8 print no mode, and use the legacy mode.
 fn mode_of(version: &str) -> Mode {
     if version.contains("nf_tables") { Mode::Nft } else { Mode::Legacy }
 }
@@ -150,7 +150,8 @@ fn release(version: &str) -> Vec<u32> {
     number.split('.').map_while(|part| part.parse().ok()).collect()
 }
 
-/// Returns the mode that a Kubernetes node has used on this host, or else legacy if that mode has more rules. Otherwise `None`.
+/// Returns the mode that a Kubernetes node has used on this host. Without such a hint, returns legacy if that mode has more rules,
+/// and otherwise `None`.
 fn detect(nft: &str, legacy: &str) -> Option<Mode> {
     let has_hint = |rules: &str| HINTS.iter().any(|hint| rules.contains(hint));
     let count = |rules: &str| rules.lines().filter(|line| line.starts_with("-A")).count();
@@ -168,7 +169,7 @@ mod tests {
     #[test]
     fn every_start_provides_iptables_on_a_host_without_it() {
         let dir = tempfile::tempdir().unwrap();
-        // As in a k0s that runs from the directory it was unpacked to: the links are made where programs are searched first.
+        // The links are created in the directory that is searched first, as when k0s runs from the directory it was unpacked to.
         let search = executables::tests::search(dir.path());
         let bin_dir = dir.path().join("bins");
         executables::tests::executable(&dir.path().join("k0s"), 0o755);

@@ -1,4 +1,4 @@
-//! Settings of the kernel that pods need: modules, forwarding of packets, mounts that reach into pods, and a cgroup for them.
+//! Settings of the kernel that pods need: modules, packet forwarding, mount propagation into pods, and a cgroup for the pods.
 //!
 //! Only settings that differ are changed. A failure is logged but never fails the start: a module may be built into the kernel,
 //! and a setting may be read-only in a container whose host has set it correctly.
@@ -51,7 +51,7 @@ pub fn prepare() {
     }
 }
 
-/// Turns settings on again that another program has turned off, as `sysctl --system` does on a hardened machine. Errors are
+/// Re-enables settings that another program has turned off, as `sysctl --system` does on a hardened machine. Errors are
 /// ignored, because [`prepare`] has logged them.
 pub fn restore_settings() {
     for file in ENABLED.map(|setting| Path::new("/proc/sys").join(setting)) {
@@ -64,7 +64,7 @@ pub fn restore_settings() {
     }
 }
 
-/// Turns on forwarding of IPv6 packets, for a cluster whose pods have such addresses.
+/// Turns on forwarding of IPv6 packets, for a cluster whose pods have IPv6 addresses.
 pub fn forward_ipv6() {
     if let Err(error) = forward_ipv6_in(Path::new(IPV6_SETTINGS)) {
         tracing::warn!("cannot turn on forwarding in {IPV6_SETTINGS}: {error}");
@@ -113,7 +113,7 @@ fn enable(file: &Path) -> io::Result<()> {
     }
 }
 
-/// Pods that mount volumes for others need the root mount to be shared. systemd does this at boot, other init systems do not.
+/// Pods that mount volumes for other pods need the root mount to be shared. systemd shares it at boot, but other init systems do not.
 fn share_mounts() -> io::Result<()> {
     if root_mount_is_shared(&mounts::read()?) {
         return Ok(());
@@ -129,8 +129,8 @@ fn share_mounts() -> io::Result<()> {
     Ok(())
 }
 
-/// Moves all processes out of the root cgroup if k0s runs in a container, where the root is an ordinary group. cgroup v2 gives no
-/// controllers to the children of a group that has processes, so the kubelet could not limit pods.
+/// Moves all processes out of the root cgroup if k0s runs in a container, where the root is an ordinary group. cgroup v2 enables
+/// no controllers for the children of a group that has processes, so the kubelet would not be able to limit pods.
 fn leave_root_cgroup() -> io::Result<()> {
     let root = Path::new(CGROUPS);
     let is_in_root = fs::read_to_string("/proc/self/cgroup")?.lines().any(|group| group == "0::/");

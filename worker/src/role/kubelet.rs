@@ -1,7 +1,7 @@
 //! The kubelet: its configuration file, its arguments, and its process.
 //!
-//! The cluster's part of the configuration comes from the worker profile; this adds what depends on the machine. Invariant: the
-//! same profile, options and facts give the same file and arguments. Called by `role`.
+//! The cluster's part of the configuration comes from the worker profile, and this module adds the settings that depend on the
+//! machine. Invariant: the same profile, options and facts give the same file and arguments. Called by `role`.
 
 use crate::host::memory;
 use std::collections::BTreeMap;
@@ -65,7 +65,7 @@ pub struct Taint {
 pub struct TaintError(String);
 
 impl Taint {
-    /// Checks the rules of Kubernetes for its key and value.
+    /// Checks the taint's key and value against the rules of Kubernetes.
     pub fn check(&self) -> Result<(), &'static str> {
         super::labels::check_pair(&self.key, &self.value)
     }
@@ -103,7 +103,7 @@ impl fmt::Display for Taint {
 #[derive(Debug, Clone, Default)]
 pub struct KubeletOptions {
     pub root_dir: PathBuf,
-    /// `key=value` each.
+    /// Each label is `key=value`.
     pub labels: Vec<String>,
     pub taints: Vec<Taint>,
     /// `--kubelet-extra-args`.
@@ -187,7 +187,8 @@ impl KubeletOptions {
         Ok(Kubelet { component, ports, overridden })
     }
 
-    /// The value of a flag in `--kubelet-extra-args`, else that of the field in the configuration, as the kubelet decides it.
+    /// Returns the value of a flag in `--kubelet-extra-args`, or else the value of the field in the configuration. The kubelet uses
+    /// the same precedence.
     fn setting<T: FromStr>(&self, configuration: &Map<String, Value>, flag: &str, field: &str) -> Option<T> {
         let written = configuration
             .get(field)
@@ -240,8 +241,8 @@ impl KubeletOptions {
         // The API server refuses a node with a taint that has no effect.
         let taints: Vec<_> = self.taints.iter().filter(|taint| !taint.effect.is_empty()).collect();
         if !taints.is_empty() {
-            // As in upstream, these replace the profile's taints. Merging could duplicate a taint, and the API server refuses
-            // such a node.
+            // As in upstream, these taints replace the profile's taints. Merging could duplicate a taint, and the API server refuses
+            // a node with duplicate taints.
             let ours = taints.iter().map(|t| json!({"key": t.key, "value": t.value, "effect": t.effect}));
             configuration.insert("registerWithTaints".to_owned(), ours.collect());
         }
@@ -297,7 +298,7 @@ impl KubeletOptions {
         Ok(self.setting(&serde_saphyr::from_str(&text)?, "resolv-conf", RESOLV_CONF).unwrap_or_default())
     }
 
-    /// Name of this node in the cluster: the host's, unless the user has chosen another, in lower case.
+    /// Name of this node in the cluster, in lower case: the host name, unless the user has chosen another name.
     pub fn node_name(&self) -> String {
         let host = rustix::system::uname();
         let given = self.extra_args.get(HOSTNAME_OVERRIDE).cloned();
@@ -364,7 +365,7 @@ impl DiskReserve {
 }
 
 /// Returns the kubelet's default eviction limits, adjusted for little memory and large disks. All limits are listed, because the
-/// kubelet turns off any that is missing.
+/// kubelet turns off every limit that is missing from the list.
 fn eviction(of_memory: Option<u64>, of_pods: Option<&DiskReserve>, of_images: Option<&DiskReserve>) -> Value {
     json!({
         "memory.available": format!("{}Mi", of_memory.map_or(100, |bytes| bytes >> 20)),

@@ -1,7 +1,7 @@
-//! Validates a node's labels and taints early. With an invalid one, the kubelet would exit or keep failing to register.
+//! Validates a node's labels and taints early. With an invalid label or taint, the kubelet would exit or keep failing to register.
 
 const NAME_BYTES_MAX: usize = 63;
-/// Labels that a kubelet may give its own node, although they are Kubernetes' own.
+/// Labels that a kubelet may give its own node, although their prefix is reserved for Kubernetes.
 const ALLOWED: [&str; 10] = [
     "kubernetes.io/arch",
     "kubernetes.io/hostname",

@@ -2,8 +2,8 @@
 //! its virtual IP.
 //!
 //! Upstream runs Envoy in a pod for this; here it is a task of the k0s process. Invariant: a connection reaches a server that
-//! accepted it, or is closed; TLS passes through untouched, so the client still checks the server's certificate.
-//! `controller_ports` decides who connects here and which servers there are, and `controller_health` which ones are avoided.
+//! accepted it, or is closed. TLS passes through untouched, so the client still checks the server's certificate.
+//! `controller_ports` decides who connects here and which servers there are. `controller_health` decides which servers are avoided.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,7 +20,8 @@ use tokio::time::timeout;
 
 use crate::host::accept;
 
-/// Limit on concurrent connections. Further ones wait in the kernel's queue. The kubelet and each host-network pod keep a few.
+/// Limit on concurrent connections. Further connections wait in the kernel's queue. The kubelet and each host-network pod keep a
+/// few connections open.
 const CONNECTIONS_MAX: usize = 1024;
 /// Time for a server to accept a connection before the next one is tried.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);

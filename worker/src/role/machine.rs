@@ -79,7 +79,7 @@ impl<'a> Machine<'a> {
         Ok(machine)
     }
 
-    /// Compares the facts with the previous ones, and fixes or reports changes. Returns the reason if the kubelet must restart.
+    /// Compares the current facts with the previous facts, and fixes or reports changes. Returns the reason if the kubelet must restart.
     pub fn look(&mut self) -> Option<&'static str> {
         kernel::restore_settings();
         self.route_services();
@@ -106,8 +106,8 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Returns true if the node's addresses have changed. They are kept as long as the machine has them, so that a flapping route
-    /// causes no restart.
+    /// Returns true if the node's addresses have changed. The node keeps its addresses as long as the machine has them, so that a
+    /// flapping route causes no restart.
     fn follow_addresses(&mut self) -> bool {
         let is_gone = |address| HostAddresses::detect().is_ok_and(|host| !host.addresses.contains(address));
         let may_change = self.addresses.is_empty() || self.addresses.iter().any(is_gone);
@@ -115,7 +115,7 @@ impl<'a> Machine<'a> {
         wanted.is_some_and(|wanted| std::mem::replace(&mut self.addresses, wanted.clone()) != wanted)
     }
 
-    /// Reports chosen addresses that have become wrong, because k0s cannot replace those.
+    /// Reports addresses that the user has chosen and that have become wrong, because k0s cannot replace the user's choice.
     fn check_named_addresses(&self) {
         let named = self.config.kubelet.named_addresses();
         let families = network::families(self.profile);
@@ -208,7 +208,8 @@ impl<'a> Machine<'a> {
         match overdue {
             _ if self.started.elapsed() < START_USUALLY_WITHIN => {}
             Some(overdue) if was_overdue => {
-                let message = format!("a certificate is valid until {} and was not renewed", overdue.not_after.date());
+                let message =
+                    format!("a certificate is valid until {} and was not renewed", overdue.not_after.date());
                 reporter.report(Severity::Warning, message, remedy);
             }
             None if lacks_serving => {

@@ -1,9 +1,9 @@
 //! Claims the node's name for this machine, before the kubelet starts.
 //!
-//! The machine has a key that lasts until `k0s reset` or a rotation of certificates. It requests its first certificate with that key, and the node's Lease
-//! records the key's fingerprint. This lets the cluster distinguish a machine that joins again from a second machine with the
-//! same host name. The leader makes that decision (`cluster::nodes::names` in crate `controller`). The kubelet later renews the
-//! certificate with keys of its own.
+//! The machine has a key that lasts until `k0s reset` or a rotation of certificates. It requests its first certificate with that key,
+//! and the node's Lease records the key's fingerprint. This lets the cluster distinguish a machine that joins again from a second
+//! machine with the same host name. The leading controller makes that decision (`cluster::nodes::names` in crate `controller`). The
+//! kubelet later renews the certificate with keys of its own.
 
 use std::convert::Infallible;
 use std::fs;
@@ -38,7 +38,7 @@ use crate::status::problems::{Reporter, Severity};
 
 /// Annotation of the node's Lease: SHA-256 of the machine's public key.
 const MACHINE: &str = "k0s.k0sproject.io/machine";
-/// Annotation of a certificate request: why the leader has not approved it, and the remedy.
+/// Annotation of a certificate request: why the leading controller has not approved the request, and the remedy.
 const REFUSAL: &str = "k0s.k0sproject.io/refusal";
 const KEY: &str = "machine.key";
 const SECRET: Access = Access::new(0o600);
@@ -85,7 +85,7 @@ impl<'a> NameClaim<'a> {
         hex::encode(Sha256::digest(self.key.borrow().subject_public_key_info()))
     }
 
-    /// Replaces the machine's key. The old key was also that of the kubelet's first certificate, and may have leaked with it.
+    /// Replaces the machine's key. The old key was also the key of the kubelet's first certificate, and may have leaked with it.
     ///
     /// After a crash between the two writes, `wait_for_other_holder` records the new key at the next start.
     pub async fn replace_key(&self) -> Result<(), BoxError> {
@@ -204,7 +204,7 @@ impl<'a> NameClaim<'a> {
         }
     }
 
-    /// Waits for [`RENEWED_WITHIN`], then returns the Lease and whether the API answered throughout. If it did not, a running
+    /// Waits for [`RENEWED_WITHIN`], then returns the Lease and whether the API answered throughout. If the API did not, a running
     /// kubelet may have been unable to renew the Lease.
     async fn watch(&self) -> (Lease, bool) {
         let begun = Instant::now();
@@ -218,7 +218,7 @@ impl<'a> NameClaim<'a> {
         }
     }
 
-    /// Writes this machine's fingerprint into the Lease whenever it has none. The kubelet creates the Lease without one on a
+    /// Writes this machine's fingerprint into the Lease whenever the Lease has no fingerprint. The kubelet creates such a Lease on a
     /// controller, and on a node that registers again.
     pub async fn record(&self) -> Infallible {
         loop {

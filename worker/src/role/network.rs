@@ -1,7 +1,7 @@
 //! Chooses a node's addresses and adds a route to the services, in cases where the kubelet and the kernel would not find them.
 //!
-//! The kubelet takes one address, from the interface of the default route, and prefers IPv4. Without such a route it finds none, and
-//! programs of the host cannot even try to reach a service.
+//! The kubelet takes one address, from the interface of the default route, and prefers IPv4. Without a default route the kubelet finds
+//! no address, and programs of the host cannot even try to reach a service.
 
 use std::fs;
 use std::io;
@@ -136,7 +136,8 @@ fn source_address(destination: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Adds a route for each service CIDR that has none. No packet takes it, because kube-proxy's rules change the destination first.
+/// Adds a route for each service CIDR that has no route. No packet takes the added route, because kube-proxy's rules change the
+/// destination first.
 pub(super) fn route_services(profile: &NodeProfile) -> io::Result<()> {
     for range in &profile.service_cidrs {
         let Some((Ok(network), Ok(prefix))) = range.split_once('/').map(|(a, p)| (a.parse(), p.parse()))

@@ -1,8 +1,8 @@
-//! Brings back the cluster's rules after a reload of the host's firewall has removed them.
+//! Restores the cluster's packet filter rules after a reload of the host's firewall has removed them.
 //!
-//! Only the programs that own the rules know them. kube-proxy and kube-router write all of theirs when they start, and
-//! `host_ports` has a CNI plugin write the rest. Invariant: a rule counts as lost only if two checks in a row miss it, because
-//! its owner may be replacing it.
+//! Only the programs that own the rules know them. kube-proxy and kube-router write all their rules when they start, and
+//! `host_ports` has a CNI plugin write the remaining rules. Invariant: a rule counts as lost only if two checks in a row miss it,
+//! because its owner may be replacing it.
 
 mod host_ports;
 
@@ -21,8 +21,8 @@ use super::network::Family;
 use crate::host::firewall::nft_tables;
 use crate::status::problems::{Reporter, Severity};
 
-/// Signs that a container's rules are present: the container's name, a table, a chain, and a word in one of its rules there. A
-/// container writes each rule only in some of its modes.
+/// Signs that a container's rules are present. Each sign has the container's name, a table, a chain, and a word from one of the
+/// container's rules in that chain. A container writes each rule only in some of its modes.
 const SIGNS: [[&str; 4]; 6] = [
     ["kube-proxy", "nat", "PREROUTING", "KUBE-SERVICES"],
     ["kube-proxy", "nat", "POSTROUTING", "KUBE-POSTROUTING"],
@@ -37,10 +37,10 @@ const GRACE: Duration = Duration::from_secs(2);
 const REPEAT_AFTER_LOOKS: u32 = 60;
 
 pub(super) struct PacketFilter {
-    /// PATH of the components, which has their iptables.
+    /// The PATH of the components, which leads to the iptables that they use.
     search_path: OsString,
     families: Vec<Family>,
-    /// The signs that were seen so far, keyed by owner and sandbox id. A new pod may have other settings, so it starts with none.
+    /// The signs that were seen so far, keyed by owner and sandbox id. A new pod may have other settings, so it starts without signs.
     seen: BTreeMap<String, BTreeSet<String>>,
     /// For each owner, the number of consecutive checks at which its rules were missing.
     missed: BTreeMap<String, u32>,
@@ -112,7 +112,10 @@ impl PacketFilter {
             true => self.reporter.resolve(),
             false => self.reporter.report(
                 Severity::Error,
-                format!("the rules for {} were removed, for example by a reload of the firewall", lost.join(", ")),
+                format!(
+                    "the rules for {} were removed, for example by a reload of the firewall",
+                    lost.join(", ")
+                ),
                 "k0s restores the rules; if the problem persists, delete these pods",
             ),
         }

@@ -1,7 +1,7 @@
 //! Reports two faults of the DNS settings that pods get from this machine: a search domain with a wildcard record, and a CoreDNS
 //! pod that still forwards to the machine's earlier DNS servers.
 //!
-//! Queries go only to the cluster's DNS, as those of pods do. `resolv_conf` chooses the settings.
+//! Queries go only to the cluster's DNS, like the queries of pods. `resolv_conf` chooses the settings.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -31,7 +31,7 @@ pub(super) async fn follow(config: &Config, profile: &NodeProfile) -> Infallible
     let servers = Reporter::new("DNS servers");
     let failures = Failures::new("compare the DNS settings of pods with those of this machine");
     let name = format!("kubernetes.default.svc.{}", profile.cluster_domain());
-    // The search domains that were last found to have no wildcard, and when.
+    // The search domains that had no wildcard at the last check, and the time of that check.
     let mut sound = (Vec::new(), Instant::now());
     loop {
         sleep(LOOK_EVERY).await;
@@ -40,7 +40,7 @@ pub(super) async fn follow(config: &Config, profile: &NodeProfile) -> Infallible
             Ok(used) => {
                 servers.show(Severity::Warning, used.and_then(|used| stale(&used, &wanted)), RECREATE)
             }
-            // The node's readiness reports a runtime that does not answer.
+            // Only log this, because the readiness check already reports a runtime that does not answer.
             Err(error) => tracing::debug!("cannot read the DNS settings of CoreDNS: {error}"),
         }
         let Some(server) = profile.cluster_dns().map(|address| SocketAddr::new(address, PORT)) else {
@@ -86,7 +86,7 @@ fn stale(used: &Resolver, wanted: &Resolver) -> Option<String> {
     })
 }
 
-/// Describes the first search domain under which `name` exists, although it is a complete name already.
+/// Describes the first search domain under which `name` resolves, although `name` is already fully qualified.
 async fn wildcard(server: SocketAddr, name: &str, domains: &[String]) -> Option<String> {
     let ask = async |domain: &String| match dns::look_up(server, &format!("{name}.{domain}")).await {
         Answer::Exists(addresses) if addresses.is_empty() => Some(format!(

@@ -1,7 +1,7 @@
 //! Keeps kube-router's CNI configuration file in line with the node's pod CIDRs.
 //!
-//! A node that joins again gets other ranges. kube-router adds them to its file and leaves the old ones, which another node may have by
-//! then. Called by `readiness`, which reads the Node object anyway.
+//! A node that joins again gets other ranges. kube-router adds them to its file but keeps the old ranges, which may belong to another
+//! node by then. Called by `readiness`, which reads the Node object anyway.
 
 use std::fs;
 use std::path::Path;
@@ -40,7 +40,7 @@ impl PodRange {
         self.stale.is_some()
     }
 
-    /// `ranges` are those of the Node object.
+    /// `ranges` are the pod CIDRs in the Node object.
     pub async fn follow(&mut self, ranges: &[&str], runtime: &Client) {
         match replace_stale(Path::new(KUBE_ROUTER_FILE), ranges) {
             Ok(stale) if stale.is_empty() => {}
@@ -81,7 +81,7 @@ impl PodRange {
     }
 }
 
-/// Rewrites the ranges in the file if it has one that is not in `ranges`. Returns the ranges that were removed.
+/// Rewrites the ranges in the file if the file has a range that is not in `ranges`. Returns the ranges that were removed.
 fn replace_stale(file: &Path, ranges: &[&str]) -> Result<Vec<String>, FileError> {
     let read = fs::read(file).ok().and_then(|text| serde_json::from_slice::<Value>(&text).ok());
     let Some(mut network) = read.filter(|_| !ranges.is_empty()) else { return Ok(Vec::new()) };
@@ -94,7 +94,7 @@ fn replace_stale(file: &Path, ranges: &[&str]) -> Result<Vec<String>, FileError>
     if let Some(ipam) = bridge["ipam"].as_object_mut().filter(|_| !stale.is_empty()) {
         ipam.remove("subnet");
         ipam.insert("ranges".to_owned(), ranges.iter().map(|range| json!([{"subnet": range}])).collect());
-        // The bridge still has an address in the old range, which this setting lets the plugin replace.
+        // The bridge still has an address in the old range. This setting lets the plugin replace that address.
         bridge["forceAddress"] = true.into();
         files::replace(file, network.to_string().as_bytes(), Access::new(MODE))?;
     }

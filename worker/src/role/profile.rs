@@ -53,7 +53,7 @@ pub(crate) struct NodeProfile {
     pub service_cidrs: Vec<String>,
     /// Not in upstream: true if the node accepts upgrades from Autopilot Plans.
     pub accepts_upgrades: bool,
-    /// Not in upstream: true if the controllers run k0s's cloud provider. The cache file has it outside of the profile.
+    /// Not in upstream: true if the controllers run k0s's cloud provider. The cache file stores this field outside of the profile.
     #[serde(skip)]
     pub has_own_cloud_provider: bool,
 }
@@ -157,7 +157,7 @@ impl Source {
         format!("worker-config-{}-{}", self.profile, self.release)
     }
 
-    /// Returns the profile that this node used last, if it has the same name as this source.
+    /// Returns the profile that this node used last, if it is the profile that this source names.
     pub(crate) fn read_cache(&self) -> Option<NodeProfile> {
         let cached: Cached =
             serde_saphyr::from_str(&fs::read_to_string(self.paths.profile_cache()).ok()?).ok()?;
@@ -201,7 +201,7 @@ impl Source {
             if failure.is_final() && rejections == 0 || waited > START_USUALLY_WITHIN {
                 reporter.report(Severity::NotReady, message, remedy);
             } else if waited > REPORTED_AFTER {
-                // A new cluster needs some seconds to write its profiles, so there is nothing to correct yet.
+                // A new cluster needs some seconds to write its profiles, so the operator has nothing to correct yet.
                 match failure {
                     Failure::Refused(_) => reporter.report(
                         Severity::Waiting,

@@ -1,8 +1,8 @@
 //! Finds out whether this machine is a node that pods can use, and reports why not.
 //!
 //! Invariant: the node counts as ready only while its Node object is Ready and has an address, its kubelet renews its lease,
-//! sandboxes can be created, its network's pods are ready, and the cluster's DNS answers it. `diagnosis` makes the decision. This
-//! module reads the cluster with a node's ordinary permissions, and writes only when a problem changes.
+//! sandboxes can be created, its network's pods are ready, and the cluster's DNS answers its queries. `diagnosis` makes the decision.
+//! This module reads the cluster with a node's ordinary permissions, and writes only when a problem changes.
 
 mod bridge;
 #[doc(hidden)]
@@ -56,9 +56,9 @@ const LOOK_AT_START_EVERY: Duration = Duration::from_secs(2);
 const LOOK_NOT_READY_EVERY: Duration = Duration::from_secs(10);
 /// At this interval, an expired lease is noticed within a minute. `k0s status` triggers an extra check.
 const LOOK_READY_EVERY: Duration = Duration::from_secs(20);
-/// A round that takes longer, with its pause, is reported as overdue.
+/// A round that takes longer than this, including its pause, is reported as overdue.
 const ROUND_WITHIN: Duration = Duration::from_secs(180);
-/// How long the checks of a ready node share one connection. A new client then takes up a renewed certificate.
+/// How long the checks of a ready node share one connection. The next client then picks up a renewed certificate.
 const CLIENT_KEPT_FOR: Duration = Duration::from_secs(600);
 /// If the shared connection is silent for this long, its controller may be gone, and the check makes a new connection.
 const KEPT_CLIENT_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
@@ -133,7 +133,7 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
             Ok(()) => {
                 reporter.resolve();
                 start_ends = Instant::now();
-                // Nodes that one event has made ready together drift apart again.
+                // Add jitter, so that nodes that became ready at the same moment do not keep checking at the same time.
                 LOOK_READY_EVERY.mul_f64(rand::random_range(0.8..=1.0))
             }
             Err(reason) if reason.is_usual_at_start && Instant::now() < start_ends => {
@@ -168,7 +168,7 @@ fn shared_address_of(node: &Value) -> Option<String> {
     node["metadata"]["annotations"][shared_address::ANNOTATION].as_str().map(str::to_owned)
 }
 
-/// If `reason` is only that a pod is not ready, and a port of that pod is in use, returns the conflict instead.
+/// If `reason` says only that a pod is not ready, and a port of that pod is in use, returns the port conflict instead.
 fn with_port_conflict(reason: Reason, pods: &[Value], conflicts: &BTreeMap<String, Reason>) -> Reason {
     let pod = pods.iter().find(|pod| diagnosis::reason_of_pod(pod, None) == reason);
     match pod.and_then(|pod| conflicts.get(text(&pod["metadata"]["name"]))) {
@@ -216,7 +216,7 @@ impl<'a> Examiner<'a> {
         }
         let client = connection.client().await.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
         if !connection.access.has_certificate() && !connection.access.has_joined() {
-            // A bootstrap token may not read a Node, but this request shows whether and why the API is unreachable.
+            // A bootstrap token is not allowed to read a Node, but this request shows whether and why the API is unreachable.
             self.get(&client, "/api").await?;
             return Err(diagnosis::without_certificate());
         }
@@ -440,9 +440,14 @@ impl<'a> Examiner<'a> {
         match diagnosis::shortage(node) {
             None => self.resources.resolve(),
             Some(resource) => {
-                let message =
-                    format!("the node is short of {resource}, so pods are evicted and no new pods are scheduled on it");
-                self.resources.report(Severity::Error, message, "free some of that resource, or move pods to other nodes");
+                let message = format!(
+                    "the node is short of {resource}, so pods are evicted and no new pods are scheduled on it"
+                );
+                self.resources.report(
+                    Severity::Error,
+                    message,
+                    "free some of that resource, or move pods to other nodes",
+                );
             }
         }
     }

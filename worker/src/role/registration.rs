@@ -1,9 +1,9 @@
 //! Registers the node again if the cluster lost its Node object by returning to an earlier state, for example by restoring a
 //! backup from before the node joined.
 //!
-//! The kubelet registers only when it starts, so this asks for its restart. A Node that an operator has deleted stays deleted. The store's
-//! revision tells the two apart: it continues without a gap after a deletion, and jumps after a restore or a failover that lost commits.
-//! Called by `readiness`, which reads the Node object anyway.
+//! The kubelet registers only when it starts, so this module requests a restart of the kubelet. A Node that an operator has deleted
+//! stays deleted. The store's revision tells the two cases apart: it continues without a gap after a deletion, and jumps after a
+//! restore or a failover that lost commits. Called by `readiness`, which reads the Node object anyway.
 
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
@@ -15,13 +15,13 @@ use tower::BoxError;
 use super::failures::Failures;
 use super::trust::Restart;
 
-/// The smallest revision jump that indicates a restore. A failover skips 10^9 revisions, and a restore 10^6 for each second since
-/// the previous restore. A cluster with 5,000 nodes needs more than five hours for this many writes.
+/// The smallest revision jump that indicates a restore. A failover skips 10^9 revisions, and a restore skips 10^6 for each second
+/// since the previous restore. A cluster with 5,000 nodes needs more than five hours to make `JUMP_MIN` ordinary writes.
 const JUMP_MIN: i64 = 10_000_000;
 
 pub(super) struct Registration {
     restarts: mpsc::Sender<Restart>,
-    /// Revision of the Node object when it was last seen. `None` before that, and once its absence has been dealt with.
+    /// Revision of the Node object when it was last seen. `None` until it is first seen, and again after a missing Node was handled.
     seen_at: Option<i64>,
     failures: Failures,
 }

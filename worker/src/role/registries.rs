@@ -1,8 +1,8 @@
-//! Keeps containerd's registry files in sync with a Secret in the cluster. containerd reads them at each pull, so no restart is
-//! needed.
+//! Keeps containerd's registry files in sync with a Secret in the cluster. containerd reads the files at each pull, so no restart
+//! is needed.
 //!
-//! The leader generates the files from `spec.registries` (`cluster::registries` in crate `controller`). The node keeps them while
-//! the API is unreachable.
+//! The leading controller generates the files from `spec.registries` (`cluster::registries` in crate `controller`). The node keeps
+//! its files while the API is unreachable.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,9 +29,9 @@ use crate::status::problems::{Reporter, Severity};
 
 const SECRET: &str = "k0s-registries";
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
-/// Interval of reconnecting. A client keeps the certificate that it was made with, and would miss a renewed one.
+/// Interval of reconnecting. A client keeps the certificate that it was made with, and would not pick up a renewed certificate.
 const RECONNECT_EVERY: Duration = Duration::from_secs(1800);
-/// Interval of repeating a write that has failed, and of looking whether containerd uses the files.
+/// Interval at which a failed write is retried, and at which k0s checks whether containerd uses the files.
 const LOOK_EVERY: Duration = Duration::from_secs(20);
 
 /// File contents, keyed by directory and then by file name.
@@ -77,9 +77,8 @@ fn apply(secret: Option<&Secret>, config: &Config, reporter: &Reporter) {
             .chain([drop_ins::read(&paths.containerd_config())]);
         config.own_runtime.is_none() && texts.flatten().any(|text| text.contains(&shown))
     };
-    let unused = (secret.is_some() && !is_used()).then(|| {
-        "this node's runtime uses its own registry settings instead of spec.registries".to_owned()
-    });
+    let unused = (secret.is_some() && !is_used())
+        .then(|| "this node's runtime uses its own registry settings instead of spec.registries".to_owned());
     reporter.show(
         Severity::Warning,
         unused,
@@ -90,7 +89,10 @@ fn apply(secret: Option<&Secret>, config: &Config, reporter: &Reporter) {
 fn write(directory: &Path, wanted: &Files) -> Result<(), BoxError> {
     let is_name = |name: &String| !name.is_empty() && !name.contains('/') && !name.starts_with('.');
     if !wanted.iter().all(|(host, files)| is_name(host) && files.keys().all(is_name)) {
-        return Err(format!("the Secret {SECRET} contains a path where a host name or file name is expected").into());
+        return Err(format!(
+            "the Secret {SECRET} contains a path where a host name or file name is expected"
+        )
+        .into());
     }
     for (host, texts) in wanted {
         files::ensure_directory(&directory.join(host), Access::new(0o700))?;

@@ -1,7 +1,7 @@
-//! The CAs that this worker's cluster has replaced, and the rule for the CAs of a join token.
+//! The CAs that this worker's cluster has replaced, and the rule that decides which CAs of a join token are trusted.
 //!
 //! Invariant: a worker never begins to trust a replaced CA again, whether a token or the cluster offers it. Only
-//! `k0s certificate accept-ca` allows that. CAs are identified by their public keys, so a renewed certificate is the same CA.
+//! `k0s certificate accept-ca` makes an exception. CAs are identified by their public keys, so a renewed certificate is the same CA.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,12 +20,12 @@ use crate::host::files::{self, Access, FileError};
 
 const FILE: &str = "replaced-cas.json";
 
-/// The content of the file. Each entry is the SHA-256 of a public key.
+/// The stored lists of replaced and accepted CAs. Each entry is the SHA-256 of a public key.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplacedCas {
     replaced: BTreeSet<String>,
-    /// The CAs that the operator has accepted, although they may be older than the current one.
+    /// The CAs that the operator has accepted, although they may be older than the current CA.
     accepted: BTreeSet<String>,
 }
 
@@ -59,8 +59,11 @@ fn file(kubelet_dir: &Path) -> PathBuf {
 impl ReplacedCas {
     pub(super) fn read(kubelet_dir: &Path) -> Result<ReplacedCas, FileError> {
         let file = file(kubelet_dir);
-        let damaged =
-            |_| io::Error::other("it is damaged: remove the file, which makes this worker forget which CAs were replaced");
+        let damaged = |_| {
+            io::Error::other(
+                "it is damaged: remove the file, which makes this worker forget which CAs were replaced",
+            )
+        };
         match fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ReplacedCas::default()),
             read => read
@@ -74,7 +77,7 @@ impl ReplacedCas {
         files::ensure(&file(kubelet_dir), &text, Access::new(0o600))
     }
 
-    /// Call this before the worker changes from the CAs `before` to `after`. The first CA of each is the one that signs.
+    /// Call this before the worker changes from the CAs `before` to `after`. The first CA in each list is the signing CA.
     pub(super) fn note_change(kubelet_dir: &Path, before: &[u8], after: &[u8]) -> Result<(), FileError> {
         let [before, after] = [before, after].map(|pem| parse(pem).into_iter().next().map(|ca| ca.key));
         let Some((before, after)) = before.zip(after).filter(|(before, after)| before != after) else {
@@ -97,16 +100,16 @@ impl ReplacedCas {
         cas.write(kubelet_dir)
     }
 
-    /// Returns the CAs that the cluster has published, without the replaced ones that the worker no longer trusts.
+    /// Returns the CAs that the cluster has published, except those that were replaced and that the worker no longer trusts.
     pub(super) fn filter_published(&self, published: &[u8], trusted: &[u8]) -> Vec<u8> {
         filter(published, trusted, |ca| !self.replaced.contains(&ca.key))
     }
 
-    /// As `filter_published`, for a token's CAs. It also removes a CA that is older than the one in use, because releases
+    /// Like `filter_published`, for a token's CAs. It also removes a CA that is older than the CA in use, because releases
     /// before `+k0s.102` kept no list of replaced CAs.
     pub(super) fn filter_token(&self, offered: &[u8], trusted: &[u8]) -> Vec<u8> {
         let in_use = parse(trusted).first().map(|ca| ca.issued);
-        // The other certificates may be the chain of the first, which is always older.
+        // Compare only the first certificate. The others may be its chain of issuers, which are always older.
         let is_older = parse(offered)
             .first()
             .is_some_and(|first| Some(first.issued) < in_use && !self.accepted.contains(&first.key));
@@ -114,7 +117,7 @@ impl ReplacedCas {
     }
 }
 
-/// Keeps the CAs of `offered` that are trusted already, and those that `may_be_added`.
+/// Keeps each CA of `offered` that is trusted already, or for which `may_be_added` returns true.
 fn filter(offered: &[u8], trusted: &[u8], may_be_added: impl Fn(&Ca) -> bool) -> Vec<u8> {
     let trusted = parse(trusted);
     let all = parse(offered);
@@ -148,7 +151,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         fs::create_dir(certificate_dir(dir)).unwrap();
-        // The user's own CA may be older than the one that it replaces.
+        // The user's own CA may be older than the CA that it replaces.
         let [old, new] = [ca(2027), ca(2020)];
         let trusting = [&old[..], &new].concat();
         let issuing = [&new[..], &old].concat();

@@ -1,6 +1,6 @@
 //! Chooses the `resolv.conf` for pods that use the host's DNS. CoreDNS is one of those pods.
 //!
-//! Invariant: the file names at least one DNS server, and none that a pod cannot reach. CoreDNS exits if it has no server, and
+//! Invariant: the file names at least one DNS server, and pods can reach every server in it. CoreDNS exits if it has no server, and
 //! would query itself through a server on loopback or at the cluster's DNS address. The cluster's own names would then not
 //! resolve either.
 
@@ -34,12 +34,13 @@ pub(super) struct Pods<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Chosen {
     pub file: PathBuf,
-    /// False for the placeholder.
+    /// False if the file names only the placeholder instead of a real DNS server.
     pub has_servers: bool,
 }
 
-/// Chooses the first of `candidates` that names a server that pods can reach. If it also names unreachable servers, a copy
-/// without them is written to `run_dir`. If no candidate is usable, the written file names the relay, or else a placeholder.
+/// Chooses the first file of `candidates` that names a DNS server that pods can reach. If that file also names unreachable
+/// servers, a copy without them is written to `run_dir`. If no candidate is usable, the written file names the DNS relay, or else
+/// a placeholder.
 pub(super) fn for_pods(
     candidates: &[impl AsRef<Path>],
     pods: &Pods<'_>,

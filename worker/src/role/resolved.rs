@@ -1,4 +1,5 @@
-//! The configuration together with the values that follow from it on this machine, and the processes that they describe.
+//! The worker's configuration, completed with the values that follow from it on this machine. Also builds the specs of containerd
+//! and the kubelet.
 //!
 //! This is the first step of a start. It starts no process, and does not need the cluster.
 
@@ -21,7 +22,7 @@ pub(super) struct Resolved<'a> {
     pub name: String,
     pub search: SearchPath,
     pub source: Source,
-    /// The environment that containerd and the kubelet inherit in part.
+    /// Environment variables. containerd and the kubelet inherit some of them.
     environment: Vec<(String, String)>,
 }
 

@@ -83,7 +83,7 @@ impl Worker {
             )
             .await
         };
-        // `Trust` and `Registration` wait for the result of each restart, and so for room in the queue.
+        // `Trust` and `Registration` wait for the result of each restart anyway, so they can also wait for room in the queue.
         let (restarts, asked) = mpsc::channel(1);
         let examined = readiness::Node {
             name,

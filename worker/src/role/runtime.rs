@@ -1,7 +1,7 @@
-//! Keeps containerd running with its configuration, and restarts it when that changes. Pods keep running.
+//! Keeps containerd running, and restarts it when its configuration changes. Pods keep running.
 //!
 //! `containerd::drop_ins` decides which of the user's files are used. This module starts containerd with each set of files that
-//! it wants to try, and reports the rejected files.
+//! `drop_ins` wants to try, and reports the rejected files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +22,7 @@ use crate::supervise::{Group, StartError, State, error_line};
 const STAGE: usize = 0;
 /// Interval of checking containerd's configuration for changes. A change counts once two checks in a row see the same content.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// Time for containerd to read its configuration without starting.
+/// Timeout for the check in which containerd only parses its configuration, without starting.
 const CHECKED_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ pub(super) struct Runtime {
     pub containerd: Containerd,
     /// Generation of the configuration that a healthy containerd runs with.
     running: Option<u64>,
-    /// The files at the last attempt.
+    /// The configuration files as they were at the last attempt to apply them.
     tried: Files,
     used: Texts,
     refused: BTreeMap<PathBuf, Reporter>,
@@ -44,7 +44,7 @@ pub(super) struct Runtime {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Files {
     drop_ins: Found,
-    /// The main file, if it is the user's.
+    /// The content of containerd's main configuration file, if the user manages that file.
     own: Option<Vec<u8>>,
 }
 
@@ -123,7 +123,7 @@ impl Runtime {
         changed_from(&self.containerd, &self.tried).await;
     }
 
-    /// Applies changed files. A further change ends the attempt, so a correction never waits for a containerd that hangs.
+    /// Applies changed files. A further change cancels the attempt, so a corrected file never waits for a containerd that hangs.
     pub async fn follow_change(&mut self, group: &mut Group) {
         tracing::info!("containerd's configuration has changed; pods keep running while it restarts");
         let containerd = self.containerd.clone();
@@ -139,7 +139,11 @@ impl Runtime {
         match applied {
             Ok(()) => self.reporter.resolve(),
             Err(error) if self.running.is_some() => {
-                self.reporter.report(Severity::Error, format!("the changed configuration was not applied: {}", error.0), remedy);
+                self.reporter.report(
+                    Severity::Error,
+                    format!("the changed configuration was not applied: {}", error.0),
+                    remedy,
+                );
             }
             Err(error) => self.reporter.report(Severity::NotReady, error.to_string(), remedy),
         }

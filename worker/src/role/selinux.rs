@@ -1,4 +1,5 @@
-//! `--selinux`: has containerd confine containers, and labels the files that the policy container-selinux expects at other paths.
+//! `--selinux`: makes containerd confine containers, and labels the files that k0s keeps at other paths than the policy
+//! container-selinux expects.
 
 use std::path::Path;
 use std::{fs, io};

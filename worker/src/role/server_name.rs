@@ -2,8 +2,8 @@
 //! does.
 //!
 //! A worker usually verifies the name 127.0.0.1, which is in every controller's certificate and is not sent as SNI. The DNS name
-//! in its token may be in only one controller's certificate, so that name is used only if the server does not answer without it.
-//! `kubelet.conf` then stores the name.
+//! in the worker's token may be in only one controller's certificate, so that name is used only if the server does not answer
+//! without it. `kubelet.conf` then stores the name.
 
 use std::time::Duration;
 
@@ -21,12 +21,15 @@ pub(super) async fn needed(access: &ApiAccess) -> Option<ApiAccess> {
     (answers(&named).await && !answers(access).await && answers(&named).await).then_some(named)
 }
 
-/// Waits until [`needed`] returns a value. It must be repeated, because the control plane may start after this node.
+/// Waits until [`needed`] returns a value. The check must be repeated, because the control plane may start after this node.
 pub(super) async fn until_needed(access: &ApiAccess) -> ApiAccess {
     loop {
         sleep(ASK_EVERY).await;
         if let Some(named) = needed(access).await {
-            tracing::info!("{} answers only if the TLS handshake includes its name (SNI), so this node sends the name", access.server());
+            tracing::info!(
+                "{} answers only if the TLS handshake includes its name (SNI), so this node sends the name",
+                access.server()
+            );
             return named;
         }
     }

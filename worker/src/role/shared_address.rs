@@ -14,7 +14,8 @@ pub const REMEDY: &str = "start k0s on each of these machines with --node-ip=ADD
      machine, delete the old one with `k0s kubectl delete node NAME`";
 const NAMED_MAX: usize = 5;
 
-/// The internal addresses of a node. A node whose kubelet is silent has none, because its machine may have joined under a new name.
+/// The internal addresses of a node. Empty if its kubelet has stopped reporting, because the machine may have joined again under
+/// a new name.
 pub fn in_use(node: &Node) -> Vec<String> {
     let Some(status) = &node.status else { return Vec::new() };
     let is_silent =

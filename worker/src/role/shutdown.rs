@@ -1,7 +1,7 @@
-//! Stops the pods in order when the machine shuts down: first those of users, then those of DaemonSets and of `kube-system`.
+//! Stops the pods in order when the machine shuts down: first the users' pods, then those of DaemonSets and of `kube-system`.
 //!
 //! The kubelet's own `shutdownGracePeriod` would mark every pod as ended, so a pod without a controller would not return after
-//! the boot. Here the kubelet has stopped already, so the API learns nothing, and all pods start again.
+//! the boot. This module runs after the kubelet has stopped, so the API never learns that the pods ended, and all pods start again.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -106,7 +106,7 @@ async fn get(runtime: &Client, container: &Container, action: HTTPGetAction) -> 
     let mut config = kube::Config::new(
         format!("{}://{host}:{port}", action.scheme.as_deref().unwrap_or("HTTP").to_lowercase()).parse()?,
     );
-    // The kubelet verifies no certificate of a hook either.
+    // The kubelet does not verify the server's certificate for a hook either.
     (config.accept_invalid_certs, config.root_cert) = (true, Some(Vec::new()));
     let request =
         hyper::Request::get(format!("/{}", action.path.unwrap_or_default().trim_start_matches('/')));

@@ -1,8 +1,8 @@
 //! Reports this node's system images to the cluster, and chooses the pause image.
 //!
-//! Our image builds have other names than the k0s project's, and are in no registry. The leader uses them once all nodes have
-//! reported them (`cluster::images::selection` in crate `controller`). No workload object names the pause image, so each node
-//! chooses it alone.
+//! Our image builds have other names than upstream's images, and are in no registry. The leading controller uses our builds once all
+//! nodes have reported them (`cluster::images::selection` in crate `controller`). No workload object names the pause image, so each
+//! node chooses that image by itself.
 
 use std::convert::Infallible;
 use std::fs;
@@ -22,7 +22,7 @@ use super::images::{IMPORTING, PINNED};
 use super::profile::NodeProfile;
 use super::runtime::Runtime;
 
-/// Annotation of the Node: its system images, separated by commas. Those that are in a bundle come first.
+/// Annotation of the Node: its system images, separated by commas. Images from a bundle come first.
 const ANNOTATION: &str = "k0s.k0sproject.io/system-images";
 const OWN: &str = "k0s-rs.invalid/";
 const PUBLISHED: &str = "quay.io/k0sproject/";
@@ -31,8 +31,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Interval of rewriting the annotation, because a deleted Node comes back without it. The API server stores nothing if the
 /// annotation is unchanged.
 const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(600);
-/// First pause after a failed report. Each further pause is a quarter longer. It is short, because the report fails until the
-/// Node exists, and the system pods of a new cluster wait for the report.
+/// First pause after a failed report. Each further pause is a quarter longer. The pause is short, because the report fails until
+/// the Node exists, and the system pods of a new cluster wait for the report.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Chooses the pause image among the images that containerd has now. Returns true if the choice has changed.
@@ -51,7 +51,7 @@ pub(super) async fn choose_pause_image(
 async fn stored(config: &Config) -> Result<Vec<String>, tonic::Status> {
     let client = config.runtime_client();
     let mut images = match client.images(format!("name~=\"^({OWN}|{PUBLISHED})[^@]*$\"")).await {
-        // The user's own runtime is not containerd.
+        // This happens if the user runs their own container runtime, and it is not containerd.
         Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
         listed => listed?,
     };
@@ -59,13 +59,14 @@ async fn stored(config: &Config) -> Result<Vec<String>, tonic::Status> {
     Ok(images.into_iter().map(|image| image.name).take(REPORTED_MAX).collect())
 }
 
-/// Returns our images that containerd's configuration named at the last start. Starting with them avoids a restart of containerd.
+/// Returns those of our image builds that were named in containerd's configuration at the last start. Starting with the same
+/// images avoids a restart of containerd.
 pub(super) fn configured(config: &Config) -> Vec<String> {
     let text = fs::read_to_string(config.paths.containerd_config()).unwrap_or_default();
     text.split('"').filter(|word| word.starts_with(OWN)).map(str::to_owned).collect()
 }
 
-/// The profile's pause image, or our build of it if that is among `stored`.
+/// Returns our build of the profile's pause image if `stored` has a suitable build, or else the profile's pause image.
 pub(super) fn pause(profile: Option<&NodeProfile>, config: &Config, stored: &[String]) -> String {
     let of_profile = profile.and_then(|profile| profile.pause_image.as_ref());
     let wanted = of_profile.map_or_else(|| config.pause_image.clone(), |image| image.reference());
@@ -76,7 +77,7 @@ fn choose(wanted: String, default: &str, release: u32, stored: &[String]) -> Str
     // Sort images of later releases last, because an upgrade imports the next release's bundle before that release runs.
     let mut stored = stored.to_vec();
     stored.sort_by_key(|name| release_of(name) > Some(release));
-    // A later release of k0s may name a version that no bundle has brought yet.
+    // A later release of k0s may name an image version that is not in any imported bundle yet.
     let is_ahead = wanted.starts_with(PUBLISHED)
         && !stored.contains(&wanted)
         && version_of(&wanted) >= version_of(default);

@@ -1,9 +1,9 @@
-//! Follows the cluster's CAs, and replaces the kubelet's keys when a rotation asks for that.
+//! Follows the cluster's CAs, and replaces the kubelet's keys when a rotation requires it.
 //!
-//! The leader publishes the CAs and the state of the rotation in a ConfigMap (`rotation::leader` in crate `controller`). During a
-//! rotation, the ConfigMap names a step and the nodes whose turn it is, and each node confirms the step in an annotation.
+//! The leading controller publishes the CAs and the state of the rotation in a ConfigMap (`rotation::leader` in crate `controller`).
+//! During a rotation, the ConfigMap names a step and the nodes whose turn it is, and each node confirms the step in an annotation.
 //!
-//! Invariant: new CAs are accepted only from a server that both the current CAs and the new ones can verify, and a CA
+//! Invariant: new CAs are accepted only from a server that both the current CAs and the new CAs can verify. A CA
 //! that the cluster has replaced is not accepted again (`replaced_cas`).
 
 use std::convert::Infallible;
@@ -36,7 +36,7 @@ const CONFIG_MAP: &str = "k0s-certificates";
 /// Annotation of the Node: the last rotation step that the node has completed.
 const ANNOTATION: &str = "k0s.k0sproject.io/certificates";
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
-/// Interval of reconnecting. A client keeps the certificate that it was made with, and would miss a renewed one.
+/// Interval of reconnecting. A client keeps the certificate that it was made with, and would not pick up a renewed certificate.
 const RECONNECT_EVERY: Duration = Duration::from_secs(1800);
 const STEP_WITHIN: Duration = Duration::from_secs(300);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -61,7 +61,7 @@ pub(super) struct Trust<'a> {
 #[derive(PartialEq, Eq)]
 struct Wanted {
     cas: String,
-    /// Empty outside of a rotation.
+    /// The current step of the rotation. Empty if no rotation is in progress.
     step: String,
     has_turn: bool,
     needs_new_keys: bool,
@@ -83,8 +83,8 @@ impl Trust<'_> {
             if let Ok(Some(wanted)) =
                 timeout(RECONNECT_EVERY, self.next(followed.as_ref(), &mut retry, &failures)).await
             {
-                // Apply the first state even out of turn: a node that was off may need the CAs to become ready, and only then
-                // gets its turn.
+                // Apply the first state that is read even if it is not this node's turn. A node that was off may need the CAs to become
+                // ready, and gets its turn only after that.
                 let is_due = wanted.step.is_empty() || wanted.has_turn || followed.is_none();
                 let taken = if is_due {
                     timeout(STEP_WITHIN, self.take(&wanted, &mut of_kubelet)).await
@@ -101,7 +101,10 @@ impl Trust<'_> {
                     Err(error) => {
                         problem.report(
                             Severity::Warning,
-                            format!("cannot apply the cluster's change of CAs or certificates: {}", with_causes(&*error)),
+                            format!(
+                                "cannot apply the cluster's change of CAs or certificates: {}",
+                                with_causes(&*error)
+                            ),
                             "",
                         );
                         sleep(CLOCK_EVERY).await;
@@ -152,8 +155,11 @@ impl Trust<'_> {
             let key = KeyPair::generate()?;
             let requests = Api::all(self.connection.client().await?);
             let progress = Reporter::new("kubelet's new certificate");
-            let certificate =
-                self.claim.request(&requests, &key, &progress).await?.ok_or("the certificate signing request was denied")?;
+            let certificate = self
+                .claim
+                .request(&requests, &key, &progress)
+                .await?
+                .ok_or("the certificate signing request was denied")?;
             certificates::store_first_certificate(kubelet_dir, &certificate.0, &key.serialize_pem())?;
             awaits_serving = fs::remove_file(&serving).is_ok();
         }

@@ -1,7 +1,7 @@
 //! Connection of this node to the Kubernetes API, as the status shows it.
 //!
-//! It is tried at each request for the status, with the kubeconfig that the kubelet uses. So success means that this node has joined and
-//! that the API answers now.
+//! The connection is tested at each request for the status, with the kubeconfig that the kubelet uses. So success means that this node
+//! has joined and that the API answers now.
 
 use std::error::Error;
 use std::path::Path;

@@ -1,11 +1,11 @@
 //! Records which release first published each problem, so that a better diagnosis never rolls back an upgrade.
 //!
-//! A trial compares the problems after an upgrade with those before it. If the previous release could not detect a problem, it is
-//! unknown whether the problem is new, so it must not count.
+//! A trial (the test period of a new release) compares the problems after an upgrade with those before it. If the previous release
+//! could not detect a problem, it is unknown whether the problem is new, so the problem must not count.
 //!
 //! Invariant: a subject that is not listed here is shown everywhere, and never fails a trial. A new problem therefore needs no
-//! entry, but it does need a subject of its own. Add the subject when a later release that causes the problem should be rolled
-//! back. The lists of a released number never change.
+//! entry, but it does need a subject of its own. Add the subject here if a later release should be rolled back when it causes
+//! the problem. The lists of a release never change after it is published.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,7 +17,7 @@ pub const FIRST: u32 = 101;
 /// The number of the newest release that has a list here.
 pub const NEWEST: u32 = 102;
 
-/// The subjects of the errors that `+k0s.101` published. A subject that ends with a space stands for all that begin with it.
+/// The subjects of the errors that `+k0s.101` published. An entry that ends with a space matches every subject with that prefix.
 const ERRORS_OF_101: [&str; 14] = [
     "CA",
     "certificates",
@@ -34,7 +34,7 @@ const ERRORS_OF_101: [&str; 14] = [
     "routes",
     "virtual address ",
 ];
-/// The further subjects that `+k0s.101` published, but only while they kept the machine from being ready.
+/// The further subjects that `+k0s.101` published, but only while their problem kept the machine from being ready.
 const READINESS_OF_101: [&str; 19] = [
     "address",
     "containerd",
@@ -72,8 +72,8 @@ const ERRORS_OF_102: [&str; 11] = [
 
 static IS_ON_TRIAL: AtomicBool = AtomicBool::new(false);
 
-/// Exists while this process is on trial. The previous release rolls back a machine that is not ready, so during the trial only the
-/// problems of [`FIRST`] prevent readiness. The others are shown as errors.
+/// Exists while this process is on trial after an upgrade. The previous release rolls back a machine that is not ready. So during
+/// the trial, only the problems that release [`FIRST`] knew prevent readiness. The other problems are shown as errors.
 #[derive(Debug)]
 #[must_use = "dropping it ends the trial"]
 pub struct OnTrial(());

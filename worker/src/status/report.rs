@@ -1,10 +1,10 @@
 //! Publishes a machine's problems for `k0s check`, in an annotation of its Node or of its controller's lease.
 //!
-//! Invariant: every problem is published, unless it is about the user's own objects. The annotation changes only when such a problem
-//! changes. Others may write it, so it is only displayed and compared.
+//! Invariant: every problem is published, unless it is about the user's own objects. The annotation changes only when a published
+//! problem changes. Others can write the annotation too, so it is only displayed and compared.
 //!
-//! `+k0s.101` fails a trial for every problem in the annotation that is not a warning. So a problem that it could not detect is
-//! written as a warning, with its severity in the field `ActualSeverity`, which that release ignores.
+//! `+k0s.101` fails the trial of a new release for every problem in the annotation that is not a warning. So a problem that `+k0s.101`
+//! could not detect is written as a warning, with its severity in the field `ActualSeverity`, which that release ignores.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ pub const OF_CERTIFICATES: [&str; 3] = ["CA", "certificates", "kubelet's certifi
 /// Prefixes of the subjects that name the user's own objects: manifests, charts, pods, and the objects of Autopilot.
 const OF_USERS_OBJECTS: [&str; 6] =
     ["stack ", "chart ", "Helm charts", "sandboxes", "Plan autopilot", "UpdateConfig "];
-/// The stacks that k0s generates, whose problems are not the user's.
+/// The stacks that k0s generates. Their problems do not count as problems of the user's objects.
 const OWN_STACKS: [&str; 8] = [
     "api-config",
     "bootstraprbac",
@@ -37,10 +37,10 @@ const OWN_STACKS: [&str; 8] = [
     "kuberouter",
     "metricserver",
 ];
-/// A report has this many problems at most, and then a warning that says how many were left out.
+/// Maximum number of problems in a report. If there are more, a final warning says how many were left out.
 const PROBLEMS_MAX: usize = 8;
 const ACTUAL_SEVERITY: &str = "ActualSeverity";
-/// The field of the annotation with the writer's [`detection::NEWEST`].
+/// The field of the annotation that holds [`detection::NEWEST`] of the release that wrote the annotation.
 const DETECTS: &str = "detects";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,10 +62,10 @@ pub enum Linking {
 }
 
 impl Report {
-    /// Builds a report from the machine's own problems, leaving out those of the user's stacks, charts and pods.
+    /// Builds a report from the machine's own problems, leaving out the problems of the user's stacks, charts and pods.
     pub fn of(mut problems: Vec<Problem>) -> Report {
         problems.retain(is_published);
-        // The problems by which every release judges a trial come first, so that no others displace them.
+        // Put first the problems that can fail an upgrade's trial in every release, so that other problems do not displace them.
         problems.sort_by_key(|problem| {
             (is_lowered(problem) || problem.severity == Severity::Warning, problem.severity)
         });
@@ -104,7 +104,8 @@ impl Report {
     }
 }
 
-/// The number of the newest release whose kinds of problems the writer of this object's report detects. `None` without a report.
+/// Tells which kinds of problems the writer of this object's report can detect, as the number of the newest release that added
+/// some of them. `None` if the object has no report.
 pub fn detects(object: &Value) -> Option<u32> {
     Some(u32::deserialize(&annotation(object)?[DETECTS]).unwrap_or(detection::FIRST))
 }
@@ -113,7 +114,8 @@ fn annotation(object: &Value) -> Option<Value> {
     serde_json::from_str(object["metadata"]["annotations"][ANNOTATION].as_str()?).ok()
 }
 
-/// True if `k0s check` shows this problem. It does not show the wait for its own result, or problems of the user's objects.
+/// True if `k0s check` shows this problem. It does not show problems of the user's objects, or the [`TRIAL`] problem,
+/// which only says that a new release is waiting for the result of the check.
 pub fn is_published(problem: &Problem) -> bool {
     let subject = problem.subject.as_str();
     let is_own_stack = subject.strip_prefix("stack ").is_some_and(|stack| OWN_STACKS.contains(&stack));
@@ -125,8 +127,8 @@ fn is_lowered(problem: &Problem) -> bool {
     problem.severity != Severity::Warning && detection::first_release(problem) != Some(detection::FIRST)
 }
 
-/// The problems of this process and of its components, the most severe first. The status, the metrics, the reports and a trial
-/// all read this list.
+/// The problems of this process and of its components, the most severe first. The status, the metrics, the reports and the trial
+/// of a new release all read this list.
 pub fn all_problems(components: Vec<ComponentStatus>) -> Vec<Problem> {
     let mut problems = problems::current();
     for component in components {

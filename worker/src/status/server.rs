@@ -1,7 +1,7 @@
 //! Server of the status socket.
 //!
-//! Invariant: each reply is made from a snapshot, and requests change nothing. Only the owner of the socket can connect, and may see all of
-//! it. Spawned by `run`; ends when its task is dropped, and then the socket file is gone.
+//! Invariant: each reply is made from a snapshot, and requests change nothing. Only the owner of the socket can connect, and that user
+//! may see the whole status. `run` spawns the server. It ends when its task is dropped, and the socket file is then removed.
 
 use std::fs;
 use std::io;
@@ -30,7 +30,7 @@ use super::{Backup, Components, ConnectionStatus, Database, Datastore, Extended,
 
 /// The same mode as upstream's socket. Connecting needs write permission, which only the owner has.
 const MODE: u32 = 0o755;
-/// Limit on concurrent clients. Further ones wait in the kernel's queue.
+/// Limit on concurrent clients. Further clients wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 16;
 /// Timeout for a request to arrive, so that an idle client does not occupy a connection slot.
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
@@ -117,7 +117,7 @@ impl StatusServer {
         .await;
     }
 
-    /// As `run`, with a closure that completes each status.
+    /// Like `run`, with a closure that adds further fields to each status.
     #[doc(hidden)]
     pub async fn run_extended(self, source: StatusSource, extend: Extend) {
         let _removed_at_the_end = self.file;

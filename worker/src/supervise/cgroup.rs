@@ -1,8 +1,8 @@
-//! One cgroup per component, so that no descendant escapes, whatever it does to its session or parents.
+//! One cgroup per component, so that no descendant escapes, even if it changes its session or its parent.
 //!
-//! Only cgroup v2 with `cgroup.kill` (Linux 5.14) is used: one write ends everything in a group, including what is
-//! forked during it. Version 1 has no such file. There, and where the hierarchy is not writable, the process group
-//! is used instead. No controller is enabled and no limit is set.
+//! Only cgroup v2 with `cgroup.kill` (Linux 5.14) is used: one write kills every process in a group, including processes that are
+//! forked during the write. cgroup v1 has no such file. With v1, and where the hierarchy is not writable, the process group
+//! is used instead. No cgroup controller is enabled and no limit is set.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,13 +25,13 @@ const NAME_DIGEST_BYTES: usize = 6;
 #[derive(Debug)]
 pub(super) struct Cgroups {
     parent: PathBuf,
-    /// Derived from the state directory, so that the next start finds a group that was left behind.
+    /// Prefix of the groups' names. It is derived from the state directory, so that the next start finds a group that was left behind.
     prefix: String,
 }
 
 impl Cgroups {
     /// # Errors
-    /// Reason why cgroups cannot be used here, in words.
+    /// A text that explains why cgroups cannot be used on this machine.
     pub fn find(state_dir: &Path) -> Result<Cgroups, String> {
         let own =
             fs::read_to_string("/proc/self/cgroup").map_err(|error| format!("/proc/self/cgroup: {error}"))?;
@@ -49,7 +49,7 @@ impl Cgroups {
     fn probe(&self) -> Result<(), String> {
         let probe = Cgroup { dir: self.parent.join(format!("{}.probe", self.prefix)) };
         let usable = probe.open().map(|_procs| probe.dir.join("cgroup.kill").exists());
-        // Removing is tried even after a failed open: the directory may have been made.
+        // Try to remove the group even after a failed open, because its directory may have been created.
         let removed = probe.remove();
         match usable {
             Ok(true) => removed.map_err(|error| format!("{}: {error}", probe.dir.display())),
@@ -100,7 +100,7 @@ impl Cgroup {
         File::options().write(true).open(self.dir.join("cgroup.procs"))
     }
 
-    /// Returns true if the process is in this group itself, not in one below.
+    /// Returns true if the process is in this group itself, and not in a child group.
     pub fn holds(&self, pid: Pid) -> io::Result<bool> {
         let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_pid()))?;
         let path = cgroups.lines().find_map(|line| line.strip_prefix("0::"));
@@ -121,7 +121,7 @@ impl Cgroup {
         }
     }
 
-    /// Kills everything in the group and waits until the group is empty. Returns false if it is not by `deadline`.
+    /// Kills everything in the group and waits until the group is empty. Returns false if it is not empty by `deadline`.
     pub async fn clear(&self, deadline: Instant) -> io::Result<bool> {
         while self.is_populated()? {
             if Instant::now() >= deadline {

@@ -7,8 +7,8 @@ use std::path::Path;
 /// Marks a process as started by k0s, as upstream does.
 pub const MANAGED: (&str, &str) = ("_K0S_MANAGED", "yes");
 
-/// Name prefixes of variables that components do not inherit: the service manager's (with which a component could impersonate
-/// k0s), k0s's own (such as the join token), and those for its database.
+/// Name prefixes of the variables that components do not inherit. These are the service manager's variables (with which a
+/// component could impersonate k0s), k0s's own variables (such as the join token), and the variables for k0s's database.
 const NOT_INHERITED: [&str; 11] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_",
@@ -22,7 +22,7 @@ const NOT_INHERITED: [&str; 11] = [
     "PGSSL",
     "DATABASE_URL",
 ];
-/// Words in the name of a variable that make it a secret.
+/// A variable counts as a secret if its name contains one of these words.
 const OF_SECRETS: [&str; 6] = ["PASSWORD", "PASSWD", "PASSPHRASE", "SECRET", "TOKEN", "KEY"];
 /// Name prefixes of the secrets that plugins of the kubelet and of containerd need to log in to a cloud's registry.
 const OF_CLOUDS: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "ALIBABA_"];

@@ -1,6 +1,6 @@
 //! The components of a node in their order: started stage by stage, stopped in reverse.
 //!
-//! Invariant: a stage starts only when the one before it is ready, and stops only when the one after it has stopped. Components
+//! Invariant: a stage starts only when the previous stage is ready, and stops only when the next stage has stopped. Components
 //! of one stage do not need each other. The caller decides which stages there are, and can change them while they run.
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,14 +27,14 @@ impl Group {
         Group { launcher, stages: Vec::new(), board: StatusBoard::default() }
     }
 
-    /// Makes the running components those of `plan`, one stage after the other, and waits until each stage is ready.
+    /// Starts and stops components until exactly those of `plan` run. Works stage by stage, and waits until each stage is ready.
     ///
-    /// A component that runs and whose spec starts the same process (see [`ComponentSpec::starts_the_same_process`]) is left
-    /// alone. One with another spec is stopped and started again, and one that is no longer planned is stopped.
+    /// A running component is left alone if its new spec starts the same process (see [`ComponentSpec::starts_the_same_process`]).
+    /// A component with another spec is stopped and started again. A component that is no longer planned is stopped.
     ///
     /// # Errors
     /// For the first component that cannot be stopped, cannot be started or does not become ready in its time. The group then
-    /// owns everything that runs, for [`Group::stop`] or another plan. The same holds when this future is dropped.
+    /// still owns every running component, for [`Group::stop`] or another plan. The same holds when this future is dropped.
     pub async fn apply(&mut self, plan: Vec<Vec<ComponentSpec>>) -> Result<(), StartError> {
         self.stop_unplanned(&plan).await?;
         for (stage, specs) in plan.into_iter().enumerate() {
@@ -48,7 +48,7 @@ impl Group {
         Ok(())
     }
 
-    /// Like [`Group::apply`] for one stage. The others are neither changed nor waited for.
+    /// Like [`Group::apply`] for one stage. The other stages are neither changed nor waited for.
     pub async fn apply_stage(&mut self, stage: usize, specs: Vec<ComponentSpec>) -> Result<(), StartError> {
         self.replace_stage(stage, specs).await?;
         try_join_all(self.stages.get(stage).into_iter().flatten().map(Supervisor::ready)).await.map(drop)
@@ -70,7 +70,7 @@ impl Group {
         Ok(())
     }
 
-    /// Stops components that are not in the plan, or not in this form, the last stage first.
+    /// Stops the components that are missing from the plan or have another spec in it, the last stage first.
     async fn stop_unplanned(&mut self, plan: &[Vec<ComponentSpec>]) -> Result<(), StartError> {
         for stage in (0..self.stages.len()).rev() {
             let planned = plan.get(stage).map(Vec::as_slice).unwrap_or_default();
@@ -114,8 +114,8 @@ impl Group {
         self.board.clone()
     }
 
-    /// Stops everything, the last stage first. Returns after `within` at the latest, plus the few seconds the kernel
-    /// may take to end killed processes: components that have not stopped by then are killed.
+    /// Stops everything, the last stage first. Components that have not stopped after `within` are killed. So this returns after
+    /// `within` at the latest, plus the few seconds that the kernel may take to end killed processes.
     pub async fn stop(&mut self, within: Duration) -> Vec<StopError> {
         let deadline = Instant::now() + within;
         let mut errors = Vec::new();

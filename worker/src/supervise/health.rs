@@ -31,18 +31,18 @@ pub struct HealthProbe {
     pub trust: Trust,
 }
 
-/// Server certificates that a probe accepts, and its own credentials.
+/// The server certificates that a probe accepts, and the probe's own credentials.
 #[derive(Debug, Clone)]
 pub enum Trust {
-    /// Any certificate, and no credentials. For components on loopback that issue a certificate for themselves at each start:
-    /// a wrong answer could only come from this machine, and would only show in the status.
+    /// Accept any certificate, and send no credentials. For components on loopback that issue a certificate for themselves at each
+    /// start. A forged answer could only come from this machine, and would only affect the status.
     Anyone,
     Files(Credentials),
     /// The component serves plain HTTP on loopback.
     NoTls,
 }
 
-/// PEM files.
+/// Paths of the PEM files that a probe uses for TLS.
 #[derive(Debug, Clone)]
 pub struct Credentials {
     pub ca: PathBuf,

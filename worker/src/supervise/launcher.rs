@@ -14,14 +14,15 @@ use super::state_file::{self, StateFile};
 
 #[derive(Clone, Debug)]
 pub struct LauncherConfig {
-    /// Directory of the processes' state files, made with mode 0700. No other k0s may use it, and it must survive a killed k0s.
+    /// Directory of the processes' state files, made with mode 0700. No other k0s may use the directory, and it must still exist
+    /// after k0s was killed.
     pub state_dir: PathBuf,
     pub cgroups: CgroupUse,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CgroupUse {
-    /// Use cgroups if the machine allows it. Otherwise log that once and use process groups.
+    /// Use cgroups if the machine allows it. Otherwise log once that it does not, and use process groups.
     WherePossible,
     Never,
 }
@@ -70,8 +71,8 @@ impl Launcher {
         StateFile::new(&self.0.state_dir, component)
     }
 
-    /// Ends the process of this component that an earlier k0s left running. Starting the component does it, too; call this to
-    /// free what that process holds (a port) before the start.
+    /// Ends the process of this component that an earlier k0s left running. Starting the component also ends that process. Call this
+    /// method to free the process's resources, such as a port, before the start.
     ///
     /// # Errors
     /// When the process does not end, or when it cannot be identified.

@@ -1,9 +1,9 @@
-//! Finds the process that an earlier k0s left behind and ends it before a new one is started.
+//! Finds the process that an earlier k0s left behind, and ends it before a new process is started.
 //!
-//! A component normally dies with k0s. It survives a `kill -9` when it resets its death signal, and its descendants
-//! survive in any case. Invariant: a process is signalled only if boot, pid, start time and executable are all those
-//! of the state file (or if it is in the group of that process, or in the cgroup that the file names), and only
-//! through a pidfd that was opened before the comparison.
+//! A component normally dies with k0s. It survives a `kill -9` of k0s if it has reset its parent-death signal, and its descendants
+//! survive in any case. Invariant: a process is signalled only if its boot id, pid, start time and executable all match the state
+//! file, or if it is in the process group of that process, or in the cgroup that the file names. Signals go only through a pidfd
+//! that was opened before the comparison.
 
 use std::io;
 use std::path::PathBuf;
@@ -89,14 +89,14 @@ pub(super) async fn reclaim(name: &str, state_file: &StateFile, stop: StopPolicy
 struct Orphan {
     pid: Pid,
     pidfd: PidFd,
-    /// The other processes of its process group. They are collected while it is alive, because afterwards the group id could be
-    /// reused.
+    /// The other processes in the orphan's process group. They are collected while the orphan is alive, because afterwards the group
+    /// id could be reused.
     group: Vec<PidFd>,
 }
 
 /// Returns the process with this identity, if it still runs.
 fn find(name: &str, identity: &Identity) -> io::Result<Option<Orphan>> {
-    // Zero and negative numbers are not pids: the kernel takes them for groups.
+    // Zero and negative numbers are not pids: the kernel interprets them as process groups.
     let Some(pid) = u32::try_from(identity.pid).ok().and_then(|_| Pid::from_raw(identity.pid)) else {
         return Ok(None);
     };
@@ -124,7 +124,7 @@ fn find(name: &str, identity: &Identity) -> io::Result<Option<Orphan>> {
 fn group_of(leader: Pid) -> io::Result<Vec<PidFd>> {
     let mut members = Vec::new();
     for pid in followers(leader)? {
-        // Checked again with the descriptor open, so that the result is about the process that it refers to.
+        // Check again while the pidfd is open, so that the result is about the process that the pidfd refers to.
         if let Some(pidfd) = PidFd::open(pid)?
             && is_in_group(pid, leader)?
         {
@@ -176,7 +176,7 @@ fn send(name: &str, pidfd: &PidFd, signal: Signal) {
     }
 }
 
-/// Ends the processes in the cgroup of the earlier process, which only contained that process and its descendants.
+/// Ends the processes in the cgroup of the earlier process. That cgroup contained only the process and its descendants.
 async fn clear_cgroup(name: &str, identity: &Identity, descendants: Descendants) -> Result<(), OrphanError> {
     let Descendants::Kill = descendants else { return Ok(()) };
     let Some(dir) = &identity.cgroup else { return Ok(()) };

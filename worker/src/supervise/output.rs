@@ -1,8 +1,8 @@
-//! The output of a component: read from its pipes, passed on to `tracing`, the last lines kept.
+//! Reads the output of a component from its pipes, passes it on to `tracing`, and keeps the last lines.
 //!
-//! Invariant: memory is bounded whatever the child writes (line length, lines kept, nothing queued), and a
-//! child that floods its output neither blocks nor floods the log: above a rate its lines are counted, not logged.
-//! The supervisor starts one [`pump`] per pipe; it ends with the pipe.
+//! Invariant: memory is bounded whatever the child writes: the length and the number of kept lines are limited, and nothing is queued.
+//! A child that floods its output neither blocks nor floods the log: above a certain rate, its lines are only counted.
+//! The supervisor starts one [`pump`] per pipe, and the pump ends when the pipe is closed.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,8 +17,8 @@ const LINE_BYTES_MAX: usize = 16 * 1024;
 const LINES_KEPT_MAX: usize = 20;
 /// Size of one read. Small, because each pipe of each component keeps such a buffer.
 const READ_BYTES: usize = 4 * 1024;
-/// Lines of one stream that are logged per [`RATE_WINDOW`]; further ones are dropped and counted. Kubernetes at its highest
-/// useful log level stays below.
+/// Maximum number of lines of one stream that are logged per [`RATE_WINDOW`]. Further lines are dropped and counted. Kubernetes
+/// stays below this limit even at its highest useful log level.
 const LINES_PER_WINDOW_MAX: u32 = 5_000;
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
@@ -41,7 +41,7 @@ impl LastLines {
     }
 }
 
-/// The line that most likely says why a process has exited: the last one that is an error, else the last one.
+/// The line that most likely says why a process has exited: the last error line, or else the last line.
 pub fn error_line(lines: &[String]) -> &str {
     let is_error = |line: &&String| {
         level(line) == Level::ERROR

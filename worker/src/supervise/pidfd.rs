@@ -1,6 +1,6 @@
 //! Refers to a process by a file descriptor (pidfd), which keeps referring to the same process even after its pid is reused.
 //!
-//! Nothing in this crate waits for or signals a single process by number.
+//! Nothing in this crate waits for or signals a single process by its pid.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -18,7 +18,7 @@ use super::status::Exit;
 pub(super) struct PidFd(AsyncFd<OwnedFd>);
 
 impl PidFd {
-    /// Opens the process that has this pid now, child or not; `None` if no process has it. Needs a runtime.
+    /// Opens the process that has this pid now, whether or not it is a child. `None` if no process has the pid. Needs a Tokio runtime.
     pub fn open(pid: Pid) -> io::Result<Option<PidFd>> {
         let fd = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(fd) => fd,
@@ -49,7 +49,7 @@ impl PidFd {
         }
     }
 
-    /// Reaps a child if it has ended. Must not be called again after it returned an exit.
+    /// Reaps a child if it has ended. Must not be called again after it has returned an exit status.
     pub fn reap(&self) -> io::Result<Option<Exit>> {
         let status =
             waitid(WaitId::PidFd(self.0.get_ref().as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG)?;

@@ -54,7 +54,7 @@ pub(super) fn followers(leader: Pid) -> io::Result<Vec<Pid>> {
         match is_in_group(pid, leader) {
             Ok(true) => followers.push(pid),
             Ok(false) => {}
-            // With hidepid, processes of other users are listed but cannot be read. They are not in our group.
+            // With the mount option `hidepid`, processes of other users are listed but cannot be read. They are not in our group.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             Err(error) => return Err(error),
         }

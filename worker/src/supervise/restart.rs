@@ -1,13 +1,13 @@
 //! Decides when a component that ended is started again: pure arithmetic over [`Backoff`].
 //!
-//! Invariant: the delay stays within `[first * 3/4, max]`, and a component that was ready once is never given up.
+//! Invariant: the delay stays within `[first * 3/4, max]`, and a component that has been ready once is restarted for ever.
 //! The caller supplies time and randomness.
 
 use std::time::Duration;
 
 use super::spec::Backoff;
 
-/// The largest part of a delay that randomness may remove.
+/// The largest fraction by which a delay is shortened at random.
 const JITTER: f64 = 0.25;
 
 /// The restart history of one component.

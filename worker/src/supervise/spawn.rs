@@ -94,7 +94,7 @@ struct Request {
     reply: oneshot::Sender<Result<Launched, SpawnError>>,
 }
 
-/// Handle of the thread. It ends when the last handle is dropped.
+/// Handle of the thread that forks. The thread ends when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Spawner {
     requests: mpsc::Sender<Request>,
@@ -140,7 +140,7 @@ fn spawn(launch: Launch) -> Result<Launched, SpawnError> {
     };
     let watch = |source: io::Error| SpawnError::Watch { name: spec.name.clone(), source };
     let pid = Pid::from_child(&child);
-    // The child has not been reaped, so the pid is still its own.
+    // The child has not been reaped, so its pid cannot have been reused.
     let pidfd = match PidFd::open(pid).and_then(|pidfd| pidfd.ok_or(io::ErrorKind::NotFound.into())) {
         Ok(pidfd) => pidfd,
         Err(error) => return Err(watch(abandon(child, error))),
@@ -264,7 +264,7 @@ fn prepare_child(parent: Pid, procs: Option<&File>, credentials: Option<&Credent
     close_on_exec();
     default_signals();
     if let Some(mut procs) = procs {
-        // Ignore an error, because the child can run without a cgroup. The parent checks afterwards which group it is in.
+        // Ignore an error, because the child can run without a cgroup. The parent checks afterwards which cgroup the child is in.
         match procs.write(b"0") {
             Ok(_) | Err(_) => {}
         }
@@ -276,7 +276,7 @@ fn prepare_child(parent: Pid, procs: Option<&File>, credentials: Option<&Credent
         set_thread_res_uid(*uid, *uid, *uid)?;
         if *binds_low_ports {
             // Ignore an error: in a container without this capability, low ports may be open to all users. If they are not, the
-            // component reports it.
+            // component reports the failure itself.
             keep_only(CapabilitySet::NET_BIND_SERVICE).ok();
         }
         // Neither a set-uid program nor file capabilities can restore the privileges.
@@ -284,7 +284,7 @@ fn prepare_child(parent: Pid, procs: Option<&File>, credentials: Option<&Credent
     }
     // Set the death signal last, because a change of credentials resets it.
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // The parent may have died before the line above, and the signal would never come.
+    // The parent may have died before the death signal was set. The signal would then never come.
     if getppid() != Some(parent) {
         return Err(Errno::SRCH.into());
     }
@@ -300,20 +300,20 @@ fn keep_only(capability: CapabilitySet) -> Result<(), Errno> {
     configure_capability_in_ambient_set(capability, true)
 }
 
-/// Closes file descriptors that k0s itself inherited (from a service manager, a shell) in its children. Everything that k0s opens is
-/// closed on exec anyway. Linux before 5.11 does not support it, and the child inherits them.
+/// Marks the file descriptors that k0s itself inherited (from a service manager or a shell) to be closed on exec. Everything that k0s
+/// opens is closed on exec anyway. Linux before 5.11 lacks the necessary flag, so there the child inherits those descriptors.
 fn close_on_exec() {
     const FIRST: libc::c_uint = 3;
     // SAFETY: takes no pointers and closes nothing now: it sets a flag of descriptors of this forked process.
     unsafe { libc::syscall(libc::SYS_close_range, FIRST, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
-/// Gives the child every signal's default action. Signals that k0s was started to ignore (SIGINT and SIGQUIT under a shell's
-/// `&`, SIGHUP under nohup) would stay ignored after exec, and one of them may be the child's stop signal.
+/// Resets every signal of the child to its default action. k0s may have been started with some signals ignored (SIGINT and SIGQUIT
+/// under a shell's `&`, SIGHUP under nohup). They would stay ignored after exec, and one of them may be the child's stop signal.
 fn default_signals() {
     const LAST: libc::c_int = 64;
     for signal in 1..=LAST {
-        // SAFETY: sets no handler. Those that can't be set (SIGKILL, SIGSTOP, libc's own) are refused, which is fine.
+        // SAFETY: sets no handler. Signals that can't be changed (SIGKILL, SIGSTOP, libc's own) are refused, which is fine.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
 }
@@ -322,7 +322,9 @@ fn default_signals() {
 fn abandon(mut child: Child, cause: io::Error) -> io::Error {
     match child.kill().and_then(|()| child.wait()) {
         Ok(_) => cause,
-        Err(error) => io::Error::new(cause.kind(), format!("{cause}, and the process cannot be killed: {error}")),
+        Err(error) => {
+            io::Error::new(cause.kind(), format!("{cause}, and the process cannot be killed: {error}"))
+        }
     }
 }
 
@@ -337,13 +339,13 @@ fn is_inside(cgroup: &Cgroup, pid: Pid) -> bool {
     }
 }
 
-/// Writes the state file. If that fails, the component runs all the same, but a later k0s would not recognise it after a
-/// kill that it survived.
+/// Writes the state file. If that fails, the component still runs. But if it then survives a kill of k0s, the next k0s will not
+/// recognise it.
 fn record(state_file: &StateFile, pid: Pid, cgroup: Option<PathBuf>) {
     let written = match Identity::of(pid, cgroup) {
         Ok(Some(identity)) => state_file.write(&identity),
         Ok(None) => Ok(()),
-        // Without CAP_SYS_PTRACE, as in a container, root cannot inspect another user's process. The component dies with k0s all the same.
+        // Without CAP_SYS_PTRACE, as in a container, root cannot inspect another user's process. The component still dies with k0s.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Err(error) => Err(error),
     };

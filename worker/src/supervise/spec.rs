@@ -26,11 +26,11 @@ pub const SETTLE: Duration = Duration::from_secs(1);
 /// One supervised process of a node.
 #[derive(Clone, Debug)]
 pub struct ComponentSpec {
-    /// Names the component in logs and status and its files in the state directory: lower-case letters, digits, `-`.
+    /// The component's name in logs, in the status, and in the names of its state files. Only lower-case letters, digits and `-`.
     pub name: String,
     /// Absolute path; PATH is not searched.
     pub executable: PathBuf,
-    /// Without `argv[0]`. Visible to every user of the machine: no secrets.
+    /// The arguments without `argv[0]`. Every user of the machine can see them, so they must not contain secrets.
     pub args: Vec<String>,
     /// The whole environment: nothing is inherited. See [`component_environment`](super::component_environment).
     pub env: Vec<(String, String)>,
@@ -86,9 +86,9 @@ impl ComponentSpec {
 /// The condition under which a process counts as ready. After a restart, the new process has to become ready again.
 #[derive(Clone)]
 pub enum Readiness {
-    /// After it has run for this long.
+    /// Ready after the process has run for this long.
     RunningFor(Duration),
-    /// Ready when the probe succeeds. It is called every 100 ms until then, afterwards every `check_every`, and never
+    /// Ready when the probe succeeds. The probe is called every 100 ms until then, afterwards every `check_every`, and never
     /// concurrently.
     Probe(Arc<dyn Probe>),
 }
@@ -133,7 +133,7 @@ where
     }
 }
 
-/// Way to stop a component.
+/// How a component is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StopPolicy {
     /// Sent to the main process only, which is expected to end its own children.
@@ -152,14 +152,14 @@ impl Default for StopPolicy {
 /// Treatment of the processes that a component has started, when its main process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Descendants {
-    /// They are killed before the component is started again or reported as stopped.
+    /// The descendants are killed before the component is started again or reported as stopped.
     Kill,
-    /// They keep running, like containerd's shims, which keep the containers running while containerd restarts.
+    /// The descendants keep running, like containerd's shims, which keep the containers running while containerd restarts.
     Keep,
 }
 
-/// Delays before a component that ended by itself is started again: `first`, doubled each time up to `max`, minus up to a
-/// quarter at random, so that components that ended together do not start together.
+/// Delays before the restart of a component that ended by itself. The delay begins at `first`, and doubles each time up to `max`.
+/// Up to a quarter is subtracted at random, so that components that ended together do not start together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     pub first: Duration,

@@ -1,7 +1,7 @@
-//! The file by which the next k0s recognises a process that this one left behind.
+//! The file by which the next k0s recognises a process that the current k0s left behind.
 //!
-//! One JSON file per component, mode 0600, in a directory of mode 0700, replaced by rename and removed only once the
-//! process has been reaped. It is valid during one boot, so it is not synced. `orphan` reads it and decides what to do.
+//! Each component has one JSON file with mode 0600, in a directory with mode 0700. The file is replaced by a rename, and removed only
+//! once the process has been reaped. It is valid only until the next boot, so it is not synced. `orphan` reads it and decides what to do.
 
 use std::fs;
 use std::io::{self, Write};
@@ -24,7 +24,7 @@ pub(super) struct Identity {
     pub start_ticks: u64,
     pub executable_device: u64,
     pub executable_inode: u64,
-    /// The directory of its cgroup, if it was given one.
+    /// The directory of the process's cgroup, if the process has its own cgroup.
     pub cgroup: Option<PathBuf>,
 }
 

@@ -11,11 +11,11 @@ pub enum State {
     /// The process runs and is not ready yet.
     Starting,
     Ready,
-    /// The process has exited, and the supervisor is waiting before it restarts it.
+    /// The process has exited, and the supervisor is waiting before the restart.
     Backoff,
-    /// The supervisor was asked to stop it.
+    /// The supervisor was asked to stop the component.
     Stopped,
-    /// It never became ready and is not tried again, or it could not be killed. `reason` says which.
+    /// The component never became ready and is not started again, or it could not be killed. `reason` says which.
     Failed,
 }
 
@@ -44,7 +44,7 @@ pub struct ComponentStatus {
     pub last_exit: Option<Exit>,
     /// Reason why the component is not ready, or no longer healthy: the probe's answer, or the error of its start.
     pub reason: Option<String>,
-    /// The last answers of its probe, oldest first; empty without a probe.
+    /// The last answers of the component's probe, oldest first. Empty if the component has no probe.
     #[serde(default)]
     pub checks: Vec<Check>,
     /// The last lines of the component's output, oldest first, kept across restarts.
@@ -58,7 +58,7 @@ const CHECKS_KEPT_MAX: usize = 3;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     pub at_unix_seconds: u64,
-    /// `None` if it was healthy.
+    /// The probe's error, or `None` if the component was healthy.
     pub error: Option<String>,
 }
 

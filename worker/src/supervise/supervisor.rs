@@ -31,7 +31,7 @@ const PROBE_EVERY: Duration = Duration::from_millis(100);
 const PROBE_WITHIN: Duration = Duration::from_secs(5);
 /// Interval of the log lines that say what a slow start is waiting for.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
-/// Time limit for the last output of a process that has ended: a descendant may hold the pipe open.
+/// How long to wait for the last output of a process that has ended. A limit is needed because a descendant may hold the pipe open.
 const LAST_OUTPUT_WITHIN: Duration = Duration::from_secs(1);
 /// After this many consecutive exits, the problem "keeps exiting" is reported.
 const EXITS_REPORTED_FROM: u32 = 3;
@@ -144,7 +144,7 @@ impl Supervisor {
     /// Waits until the component is ready, and logs from time to time what it is waiting for.
     ///
     /// # Errors
-    /// When it fails, or is not ready within the time that its spec gives it. It keeps running in the latter case.
+    /// When the component fails, or is not ready within the time limit in its spec. In the second case, the component keeps running.
     pub async fn ready(&self) -> Result<(), StartError> {
         let name = self.name().to_owned();
         let since = Instant::now();
@@ -361,7 +361,7 @@ impl Task {
         }
     }
 
-    /// Completes when the process is ready; until then the status says why it is not.
+    /// Completes when the process is ready. Until then, the status says why the process is not ready.
     async fn until_ready(&self) {
         let probe = match &self.spec.readiness {
             Readiness::RunningFor(settle) => return sleep(*settle).await,
@@ -413,7 +413,7 @@ impl Task {
         }
     }
 
-    /// Waits before the next start. Returns true if it was asked to stop instead.
+    /// Waits before the next start. Returns true if a stop was requested during the wait.
     async fn back_off(&self, delay: Duration) -> bool {
         self.publish(|status| status.state = State::Backoff);
         tracing::info!(component = self.spec.name, "starting again in {delay:.1?}");
@@ -451,7 +451,9 @@ impl Task {
         self.publish(|status| {
             let last = status.reason.take().unwrap_or_default();
             status.state = State::Failed;
-            status.reason = Some(format!("{last}; tried {times} times without becoming ready, and will not be started again"));
+            status.reason = Some(format!(
+                "{last}; tried {times} times without becoming ready, and will not be started again"
+            ));
         });
         tracing::error!(
             component = self.spec.name,

@@ -15,7 +15,8 @@ const STUBBORN: &str = "trap '' TERM; echo up; while :; do sleep 0.1; done";
 #[tokio::test]
 async fn stop_signal_comes_first_and_the_last_output_is_kept() {
     let fixture = Fixture::new();
-    // The shell waits in `wait`, which a signal interrupts. With a foreground child, it would run the trap only after that exits.
+    // The shell waits in `wait`, which a signal interrupts. With a foreground child, the shell would run the trap only after the
+    // child exits.
     let mut spec = sh("polite", "trap 'echo bye; exit 7' INT; echo up; sleep 3600 & wait");
     spec.stop.signal = Signal::INT;
     spec.stop.grace = NEVER;
@@ -127,7 +128,7 @@ async fn descendants_keep_running_where_the_policy_says_so() {
         supervisor.stop(soon()).await.unwrap();
         assert_eq!(descendants.map(is_alive), [true; 2], "{cgroups:?}");
 
-        // The next process gets the same cgroup, and its policy ends everything in it.
+        // The next process gets the same cgroup, and its stop policy kills every process in that cgroup.
         let (mut next, next_descendants) = with_descendants(&fixture, cgroups, Descendants::Kill).await;
         next.stop(soon()).await.unwrap();
         assert_eq!(next_descendants.map(is_alive), [false; 2], "{cgroups:?}");

@@ -66,7 +66,7 @@ pub async fn line_after(supervisor: &Supervisor, start: &str) -> String {
     find().unwrap()
 }
 
-/// Returns true if the process runs. A process that waits to be reaped does not.
+/// Returns true if the process runs. A zombie does not count as running.
 pub fn is_alive(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with(['Z', 'X']))

@@ -9,7 +9,8 @@ use worker::supervise::{Backoff, ComponentSpec, Group, Readiness, State};
 
 use crate::fixture::{Fixture, PATIENCE, is_alive, sh, until};
 
-/// Writes to the journal when it has started and when it is asked to stop; ready once its start is in the journal.
+/// A component that writes a line to the file `journal` when it has started, and when it is asked to stop. It is ready once the
+/// first line is in the file.
 fn journaling(name: &str, journal: &Path) -> ComponentSpec {
     let file = journal.display();
     let script = format!(

@@ -88,7 +88,8 @@ async fn state_directory_that_cannot_be_made_is_named() {
     );
 }
 
-/// As root the child has exactly the given credentials and cannot get others. An ordinary user cannot switch users.
+/// When the test runs as root, the child has exactly the given credentials and cannot get others. An ordinary user cannot
+/// switch users.
 #[tokio::test]
 async fn user_is_switched_by_root_and_refused_to_others() {
     let fixture = Fixture::new();

@@ -1,5 +1,5 @@
-//! A killed k0s: its components die with it, and the next k0s ends those that survive, by their
-//! identity. k0s is played by this test binary, started once more with a role in [`ROLE`].
+//! Tests what happens when k0s is killed: its components die with it, and the next k0s identifies and ends any that survive.
+//! This test binary acts as k0s, by starting itself again with a role in [`ROLE`].
 
 use std::env;
 use std::fs;
@@ -18,7 +18,7 @@ use worker::supervise::{CgroupUse, ComponentSpec, Launcher, LauncherConfig, Supe
 use crate::fixture::{Fixture, PATIENCE, is_alive, sh, soon, state_dir, until};
 
 const ROLE: &str = "SUPERVISE_TEST_ROLE";
-/// Arguments that select the test that plays the role in [`ROLE`] instead of testing, if that variable is set.
+/// Arguments that select one test. If the variable [`ROLE`] is set, that test plays the role instead of testing.
 const ROLE_ARGS: [&str; 2] = ["--exact", "survivors::component_dies_with_a_killed_k0s"];
 const DIR: &str = "SUPERVISE_TEST_DIR";
 const COMPONENT: &str = "component";

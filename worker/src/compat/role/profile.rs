@@ -43,7 +43,7 @@ impl From<NodeProfile> for Profile {
 }
 
 impl Source {
-    /// Returns the profile that this node used last, if it has the same name as this source.
+    /// Returns the profile that this node used last, if it is the profile that this source names.
     pub fn cached(&self) -> Option<Profile> {
         self.read_cache().map(Profile::from)
     }

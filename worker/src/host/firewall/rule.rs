@@ -21,7 +21,7 @@ const ALWAYS: [&str; 14] = [
     "ip",
     "protocol",
 ];
-/// Keywords and values of conditions that such a packet never meets.
+/// Keywords and values that never match a packet that opens a TCP connection.
 const NEVER: [&str; 14] = [
     "lo",
     "udp",

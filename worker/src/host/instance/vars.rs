@@ -1,4 +1,4 @@
-//! The paths of a running k0s as its status and its runtime configuration publish them: upstream's `K0sVars`.
+//! Upstream's `K0sVars`: the paths of a running k0s, as published in its status and its runtime configuration.
 //!
 //! Invariant: all of upstream's keys are present, even those for features that this release lacks, because k0sctl and scripts
 //! read them. The values come from `Paths`, and commands that look for the running instance read them back.

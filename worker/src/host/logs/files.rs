@@ -85,7 +85,7 @@ impl Writer {
     }
 }
 
-/// Takes whole lines as [`Line::stored`] makes them.
+/// Accepts whole lines in the format of [`Line::stored`].
 impl Write for Writer {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let component = component_of(line).unwrap_or(OWN_TAG);

@@ -130,7 +130,7 @@ impl Visit for Fields {
             "message" => self.message.push_str(&format!("{value:?}")),
             "component" => self.component = Some(format!("{value:?}")),
             "stream" => {}
-            // Records of the `log` crate have these besides their message.
+            // Records of the `log` crate have these fields in addition to their message.
             name if name.starts_with("log.") => {}
             name => write_field(&mut self.others, name, format_args!("{value:?}")),
         }

@@ -1,6 +1,7 @@
-//! Reading the log files, for `k0s logs`: the lines of several components merged by time, also while they are written and rotated.
+//! Reads the log files for `k0s logs`. The lines of several components are merged by time, even while the files are being
+//! written and rotated.
 //!
-//! It needs no running k0s, and holds one line of each component in memory.
+//! The reader needs no running k0s, and holds one line of each component in memory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -41,7 +42,8 @@ impl Reader {
         for source in self.sources.values_mut().filter(|source| !source.is_at_end) {
             source.fill()?;
         }
-        // Lines begin with their time, so the smallest is the oldest. Continuation lines begin with a space, so they sort first.
+        // Lines begin with their time, so the line that sorts first is the oldest. Continuation lines begin with a space, so they
+        // sort before all others.
         let complete =
             self.sources.values_mut().map(|source| &mut source.line).filter(|line| line.ends_with(b"\n"));
         Ok(complete.min().map(std::mem::take))

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 
 const ERASE_LINE: &[u8] = b"\r\x1b[K";
-/// For a terminal that does not know its size, such as a serial line.
+/// The width to assume for a terminal that does not know its size, such as a serial line.
 const DEFAULT_COLUMNS: usize = 80;
 
 /// The message that makes `text` the last line.

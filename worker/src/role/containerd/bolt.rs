@@ -1,7 +1,7 @@
 //! Checks the structure of a bbolt file, the format of containerd's databases, by visiting every page of every nested bucket.
 //!
-//! Invariant: a file counts as damaged only for a fault on which bbolt itself refuses to open it or panics. The check ends for any
-//! input, because it visits no page twice. The crate `kine-bbolt` describes the format; its reader is for etcd's flat buckets.
+//! Invariant: a file counts as damaged only if bbolt itself would refuse to open it, or would panic. The check terminates for any
+//! input, because it visits no page twice. The crate `kine-bbolt` describes the format, but its reader is for etcd's flat buckets.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,7 +23,7 @@ pub(super) enum Fault {
     NoMeta,
     #[error("page {0} is missing or invalid")]
     Page(u64),
-    /// This says nothing about the file's content.
+    /// The file could not be read, which does not mean that its content is damaged.
     #[error(transparent)]
     Unreadable(#[from] io::Error),
 }
@@ -71,7 +71,8 @@ pub(super) fn check(file: &File) -> Result<(), Fault> {
     Ok(())
 }
 
-/// The first meta page is at the start of the file. The second one follows after a page, whose size is not known yet.
+/// Returns the newest meta page. The first meta page is at the start of the file. The second is one page further, but the page
+/// size is not known yet.
 fn newest_meta(file: &File, file_bytes: u64) -> io::Result<Option<Meta>> {
     let mut found = Vec::new();
     for offset in [0].into_iter().chain((10..=16).map(|bits| 1 << bits)) {

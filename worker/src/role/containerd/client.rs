@@ -1,7 +1,7 @@
 //! Client of containerd's socket, for the few calls that k0s makes: is the runtime ready, which images are pinned, what is deprecated.
 //!
-//! The messages have only the fields that are used here; their numbers are those of `runtime/v1/api.proto` of Kubernetes' CRI and of
-//! `images.proto` and `introspection.proto` in `services` of containerd. Every call uses a new connection, because containerd restarts.
+//! The messages have only the fields that are used here. The field numbers come from `runtime/v1/api.proto` of Kubernetes' CRI, and from
+//! `images.proto` and `introspection.proto` in containerd's `services`. Every call uses a new connection, because containerd may restart.
 
 mod containers;
 mod plugins;
@@ -31,7 +31,7 @@ struct RuntimeStatusRequest {}
 
 #[derive(Clone, PartialEq, Message)]
 struct RuntimeConfigResponse {
-    /// A message with the cgroup driver.
+    /// An encoded protobuf message that contains the cgroup driver.
     #[prost(bytes = "vec", tag = "1")]
     linux: Vec<u8>,
 }
@@ -125,7 +125,7 @@ struct ServerResponse {
     deprecations: Vec<Deprecation>,
 }
 
-/// A setting or a feature that is in use, and that a later containerd will not have.
+/// A setting or a feature that is in use, but that a later release of containerd will remove.
 #[derive(Clone, PartialEq, Message)]
 pub struct Deprecation {
     /// Such as `io.containerd.deprecation/cgroup-v1`.
@@ -153,7 +153,7 @@ impl Client {
     }
 
     /// # Errors
-    /// The reason why the runtime cannot run containers yet. A missing pod network is not an error, because pods install it.
+    /// The reason why the runtime cannot run containers yet. A missing pod network is not an error, because pods install that network.
     pub async fn runtime_is_ready(&self) -> Result<(), String> {
         let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/Status");
         let answer: Result<RuntimeStatusResponse, Status> = self.call(path, RuntimeStatusRequest {}).await;

@@ -1,7 +1,7 @@
 //! Sets a damaged database of containerd aside before containerd starts, so that the node comes back after a power cut.
 //!
-//! Invariant: the file is touched only if `bolt` finds damage in it while this process holds its lock. It is renamed last, so the
-//! next start repeats an interrupted repair. The bundles are imported again because the new database lacks their images.
+//! Invariant: the file is touched only if `bolt` finds damage in it while this process holds the file's lock. The file is renamed last,
+//! so the next start repeats an interrupted repair. The image bundles are imported again because the new database lacks their images.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -20,7 +20,7 @@ const METADATA: &str = "io.containerd.metadata.v1.bolt/meta.db";
 /// The start of the name of a file that was set aside.
 const DAMAGED: &str = "meta.db.damaged-";
 /// The directories with the unpacked layers of images and containers. Each has a database of its own, whose keys contain serial
-/// numbers of the main database. A new main database would use the same numbers again.
+/// numbers from the main database. A new main database would assign the same numbers again, and they would collide.
 const SNAPSHOTTERS: [&str; 2] =
     ["io.containerd.snapshotter.v1.overlayfs", "io.containerd.snapshotter.v1.native"];
 const OF_SNAPSHOTTER: &str = "metadata.db";

@@ -1,6 +1,6 @@
-//! Reads the user's additions to containerd's configuration (drop-ins), and finds the ones that containerd can run with.
+//! Reads the user's additions to containerd's configuration (drop-ins), and finds the drop-ins that containerd can run with.
 //!
-//! Invariant: a file that containerd rejects does not affect the other files. If the file had a usable content earlier in this
+//! Invariant: a file that containerd rejects does not affect the other files. If the file had usable content earlier in this
 //! run of k0s, that content stays in use.
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ pub(crate) trait Trial {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Outcome {
     pub used: Texts,
-    /// The reason for each file whose present text is not used.
+    /// For each file whose current text is not used, the reason why.
     pub refused: BTreeMap<PathBuf, String>,
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn read(path: &Path) -> Result<String, String> {
     }
 }
 
-/// Runs containerd with as many of the `found` files as it accepts. `last` has the files that it ran with before.
+/// Runs containerd with as many of the `found` files as it accepts. `last` has the files that containerd ran with before.
 ///
 /// # Errors
 /// If containerd does not run even without drop-ins.
@@ -94,14 +94,15 @@ pub(crate) async fn adopt(
         Err(reason) if wanted.is_empty() => return Err(reason),
         Err(reason) => reason,
     };
-    // Fall back to the earlier files. They may fail too, if one of them needs a file that was removed. Then begin with none.
+    // Fall back to the earlier files. They may fail too, if one of them needs a file that was removed. In that case, begin
+    // without any drop-ins.
     if used == wanted || containerd.run_with(&used).await.is_err() {
         used.clear();
         containerd.run_with(&used).await?;
     }
     let mut left: Texts =
         wanted.clone().into_iter().filter(|(path, text)| used.get(path) != Some(text)).collect();
-    // A file may depend on a later one, so retry the remaining files as long as a round accepts at least one.
+    // A file may depend on a later file, so retry the remaining files as long as each round accepts at least one file.
     loop {
         let before = left.len();
         for (path, text) in left.clone() {

@@ -24,7 +24,7 @@ pub(crate) struct Missing {
     pub stops_all_pods: bool,
 }
 
-/// containerd's files, in the order in which it reads them.
+/// containerd's configuration files, in the order in which containerd reads them.
 pub(crate) struct Settings(Vec<(PathBuf, Table)>);
 
 /// Returns the section `name` of every plugin in a file, because plugin names differ between versions of the file format.
@@ -85,7 +85,7 @@ impl Settings {
     }
 
     /// Describes the first missing CNI plugin of the network that containerd uses. The check is skipped if the user has CNI
-    /// settings of their own, which may move these files.
+    /// settings of their own, because those settings may name other directories.
     pub fn missing_plugin(&self) -> Option<String> {
         if self.0.iter().any(|(_, file)| sections(file, "cni").next().is_some()) {
             return None;

@@ -32,15 +32,16 @@ const PLUGIN_WITHIN: Duration = Duration::from_secs(20);
 /// containerd records here how it has set up the network of each pod.
 const NETWORK_RECORDS: &str = "/var/lib/cni/results";
 const PLUGINS: &str = "/opt/cni/bin";
-/// Has a directory for each pod of this containerd.
+/// This directory has a subdirectory for each pod of this containerd.
 const SANDBOXES: &str = "io.containerd.grpc.v1.cri/sandboxes";
-/// Both directories have an entry for each container that has run since the boot. The first is below containerd's run directory.
+/// This directory and the next each have an entry for every container that has run since the boot. This directory is below
+/// containerd's run directory.
 const TASKS: &str = "io.containerd.runtime.v2.task/k8s.io";
 const RUNC_STATES: &str = "/run/containerd/runc/k8s.io";
 
 pub(super) async fn remove(containerd: &Containerd) {
     stop_containers(&containerd.paths.containerd_socket()).await;
-    // containerd removes the entries of unknown containers from its own directory, but not from that of runc.
+    // containerd removes the entries of unknown containers from its own directory, but not from runc's directory.
     for task in drop_ins::entries(&containerd.paths.containerd_run_dir().join(TASKS)) {
         let state = Path::new(RUNC_STATES).join(task.file_name().expect("it is an entry of a directory"));
         if state.exists()
@@ -115,7 +116,7 @@ fn processes() -> BTreeMap<i32, Stat> {
 
 fn is_shim(pid: i32, socket: &Path) -> bool {
     let words = Process::new(pid).and_then(|process| process.cmdline()).unwrap_or_default();
-    // A k0s inside a container has shims with the same arguments, which mean another socket.
+    // A k0s inside a container has shims with the same arguments, but there the path refers to another socket.
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     words.first().is_some_and(|program| program.contains("containerd-shim"))
         && words.windows(2).any(|pair| pair[0] == "-address" && Path::new(&pair[1]) == socket)
@@ -137,7 +138,7 @@ fn send(process: &Stat, signal: Signal) {
 async fn release_network(containerd: &Containerd, file: &Path, record: &Value) -> Result<(), BoxError> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let network: Value = serde_json::from_slice(&STANDARD.decode(text(&record["config"]))?)?;
-    // Without its namespace, a pod loses its interfaces. After a reboot, the namespace is gone already.
+    // Removing a pod's network namespace also removes its interfaces. After a reboot, the namespace is gone already.
     let namespace = text(&record["netns"]);
     if unmount(&namespace, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {
         fs::remove_file(&namespace)?;

@@ -225,7 +225,8 @@ mod tests {
             let parts: Vec<u8> = plain.chunks(3000).flat_map(compress).collect();
             assert_eq!(found(&parts), (NAME.into(), 0));
         }
-        // Two streams of `xz -0`, cut within the list. The library is built without its encoder.
+        // Two concatenated streams of `xz -0`, split in the middle of the bundle's list of images. The data is a literal, because
+        // the xz library is built without its encoder.
         let xz = "/Td6WFoAAATm1rRGAgAhAQwAAACPmEGc4AIHAEVdABcLyiaqH76mJyaJEWB4j64TBsH/DFXd8o0jrrcc0FkUufv/\
                   WBX3idKDh/2bTFCdadi4yUBeUKMv6oS4FnGEG544u+cwAAAAAACR7bPnqzLDGQABYYgEAAAAJmQJDrHEZ/sCAAAA\
                   AARZWv03elhaAAAE5ta0RgIAIQEMAAAAj5hBnOAF9wAtXQAwmcrIRtYUp3jNSR8BAremuSPo8wiic/PY8EL3RVi1\

@@ -1,4 +1,4 @@
-//! The import of one bundle: `ctr` stores and unpacks its images, then each gets the names that pods use, and the labels that pin it.
+//! The import of one bundle: `ctr` stores and unpacks its images. Each image then gets the names that pods use, and the labels that pin it.
 //!
 //! Invariant: an image gets its labels only when it is complete, so the next attempt repeats an interrupted import.
 
@@ -17,7 +17,7 @@ use super::{Bundles, IMPORTING, ImportError, pinned};
 use crate::host::progress::{self, ProgressBar};
 use crate::role::containerd::client::{Client, Image, NAMESPACE, Target};
 
-/// Time for one call of `ctr`, and one more second for each [`BYTES_PER_SECOND_MIN`] of the file.
+/// Timeout for one call of `ctr`. One second is added for each [`BYTES_PER_SECOND_MIN`] bytes of the file.
 const CTR_WITHIN: Duration = Duration::from_secs(5 * 60);
 const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
 pub(super) const CUT_OFF: &str = "the archive is cut off";
@@ -126,7 +126,9 @@ impl Import<'_> {
             {
                 return false;
             }
-            Err(error) => tracing::warn!("cannot unpack {name} now, so it will be unpacked when a pod needs it: {error}"),
+            Err(error) => tracing::warn!(
+                "cannot unpack {name} now, so it will be unpacked when a pod needs it: {error}"
+            ),
             Ok(()) => {}
         }
         true
@@ -175,8 +177,8 @@ impl Import<'_> {
     }
 }
 
-/// Returns the images that currently have these names. Each also gets a `name@digest` name, so that containerd keeps it in case
-/// its replacement is broken.
+/// Returns the images that currently have these names. Each image also gets a `name@digest` name, so that containerd keeps the
+/// image in case its replacement is broken.
 async fn hold_earlier(
     client: &Client,
     names: &BTreeSet<String>,
@@ -193,8 +195,8 @@ async fn hold_earlier(
     Ok(earlier)
 }
 
-/// Gives an image the names that the runtime looks for, and returns the added ones that the bundle spells differently. Names that
-/// the bundle lists itself are left alone.
+/// Gives an image the names that the runtime looks for. Returns the added names that are spelled differently in the bundle. Names
+/// that the bundle lists itself are left alone.
 async fn add_names(
     client: &Client,
     name: &str,

@@ -1,6 +1,7 @@
 //! Parses and normalises image names. Does no I/O.
 //!
-//! The runtime looks an image up by one spelling only: with its registry, and with a digest or a tag but never both. A bundle may use any other.
+//! The runtime looks an image up by one spelling only: with its registry, and with a digest or a tag but never both. A bundle may
+//! use any other spelling.
 
 /// The registry that is assumed when a name has none.
 pub const DEFAULT_REGISTRY: &str = "docker.io";

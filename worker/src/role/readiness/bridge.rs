@@ -1,5 +1,5 @@
-//! Restarts the pods that have lost kube-router's bridge, for example because a network manager deleted it. Nothing would connect
-//! them to the new bridge.
+//! Restarts the pods that have lost kube-router's bridge, for example because a network manager deleted the bridge. Nothing else
+//! would connect those pods to the new bridge.
 
 use std::os::unix::net::UnixDatagram;
 
@@ -23,7 +23,7 @@ impl Bridge {
         Bridge { index: None, failures: Failures::new("look for the bridge of the pod network") }
     }
 
-    /// `ranges` are those of the Node object.
+    /// `ranges` are the pod CIDRs in the Node object.
     pub async fn follow(&mut self, ranges: &[&str], runtime: &Client) {
         let found = UnixDatagram::unbound().and_then(|socket| match name_to_index(&socket, NAME) {
             Err(Errno::NODEV) => Ok(None),
@@ -34,7 +34,10 @@ impl Bridge {
             tracing::warn!("{NAME} was deleted: this node's pods are started again");
             let is_cut_off = |address| ranges.iter().any(|range| contains(range, address).unwrap_or(false));
             if let Err(error) = runtime.stop_pods_with(is_cut_off).await {
-                tracing::error!("cannot stop the pods that were connected to {NAME}: {}; delete these pods", error.message());
+                tracing::error!(
+                    "cannot stop the pods that were connected to {NAME}: {}; delete these pods",
+                    error.message()
+                );
             }
         }
     }

@@ -13,11 +13,11 @@ const NETWORK_PODS: [&str; 3] = ["kube-proxy", "kube-router", "calico-node"];
 const ID_DIGITS: usize = 64;
 /// Label of the pods of `k0s check`.
 pub const CHECK_LABEL: &str = "k0s.k0sproject.io/check";
-/// Time in which a new system pod gets ready, and in which one that was ready recovers.
+/// Time allowed for a new system pod to become ready. The next limit is for a pod that was ready before, and must recover.
 const STARTS_WITHIN_SECONDS: i64 = 120;
 const RECOVERS_WITHIN_SECONDS: i64 = 20;
 pub const BETWEEN_NODES: &str = "compare `ip route` on both nodes, and let every firewall and network policy between them pass the packets of pods, BGP (port 179) and IP in IP or VXLAN; if a node has just got a new address, kube-router needs up to five minutes to follow";
-/// containerd's words for a failure that no pod can cause.
+/// containerd's error text for a failure that no pod can cause.
 pub(super) const ROOT_NOT_MOUNTED: &str = "failed to mount rootfs";
 pub(super) const LOCAL_DISK: &str = "put the node's data directory on a local disk or a volume with --data-dir, because containerd cannot mount containers on an overlay or NFS file system";
 const DNS_POD: &str = "kube-dns";
@@ -34,7 +34,7 @@ pub struct Reason {
 /// Everything that is known about a node.
 pub struct Seen<'a> {
     pub name: &'a str,
-    /// `None` if it does not exist.
+    /// The Node object, or `None` if it does not exist.
     pub node: Option<&'a Value>,
     /// The pods of `kube-system` on this node.
     pub pods: &'a [Value],
@@ -153,7 +153,7 @@ impl Seen<'_> {
             .min_by_key(|reason| reason.is_usual_at_start)
     }
 
-    /// The reason why the cluster's DNS does not answer this node. `endpoints` are those of its service.
+    /// The reason why the cluster's DNS does not answer this node. `endpoints` are the endpoints of the DNS service.
     pub fn reason_of_dns(&self, endpoints: &Value) -> Reason {
         if items(&endpoints["subsets"]).any(|subset| items(&subset["addresses"]).next().is_some()) {
             return waiting(
@@ -170,7 +170,7 @@ impl Seen<'_> {
     }
 }
 
-/// Seconds since the epoch.
+/// Converts a Kubernetes timestamp to seconds since the epoch.
 pub fn seconds(time: &Value) -> Option<i64> {
     Some(text(time).parse::<Timestamp>().ok()?.as_second())
 }
@@ -197,8 +197,8 @@ pub(super) fn overdue(pod: &Value, started: i64, now: i64) -> Option<Reason> {
     (is_late || keeps_exiting || !reason.is_usual_at_start).then_some(reason)
 }
 
-/// Returns a reason if the kubelet has not renewed its lease recently. The Node object cannot show that: it keeps its last state
-/// for a while, or for ever without kube-controller-manager. The lease's time comes from this machine's clock.
+/// Returns a reason if the kubelet has not renewed its lease recently. The Node object cannot show this fault, because it keeps its
+/// last state for a while, or for ever without kube-controller-manager. The lease's time comes from this machine's clock.
 pub(super) fn stale_lease(lease: &Value, started: i64, now: i64) -> Option<Reason> {
     let oldest = now - lease["spec"]["leaseDurationSeconds"].as_i64().unwrap_or(0);
     let is_fresh = |renewed| renewed >= oldest && (renewed >= started || now < started);
@@ -291,7 +291,7 @@ pub fn not_ready(ready: &Value) -> Option<Reason> {
     }
 }
 
-/// The resource that the node is short of, if the kubelet evicts pods because of one.
+/// The resource that the node is short of, if the shortage makes the kubelet evict pods.
 pub fn shortage(node: &Value) -> Option<&'static str> {
     let conditions =
         [("DiskPressure", "disk space"), ("MemoryPressure", "memory"), ("PIDPressure", "process ids")];
@@ -394,7 +394,7 @@ mod tests {
     #[test]
     fn a_lease_counts_if_this_kubelet_has_renewed_it_lately() {
         let lease = json!({"spec": {"leaseDurationSeconds": 40, "renewTime": "1970-01-01T00:01:40.5Z"}});
-        // In the last case, the clock was set back.
+        // The last of these cases simulates a clock that was set back.
         for (started, now, is_stale) in
             [(50, 140, false), (50, 141, true), (101, 102, true), (900, 105, false)]
         {

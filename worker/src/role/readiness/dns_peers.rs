@@ -1,6 +1,7 @@
 //! Chooses the CoreDNS pods on other nodes that this node queries directly, to see whether the pod network reaches them.
 //!
-//! The list of these pods grows with the cluster. So a node of a large cluster reads it rarely, and each node chooses other pods.
+//! The list of these pods grows with the cluster. So a node of a large cluster reads the list rarely, and different nodes choose
+//! different pods.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;

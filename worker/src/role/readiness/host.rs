@@ -16,7 +16,7 @@ use crate::role::containerd::named_programs::Settings;
 use crate::role::failures::Failures;
 use crate::status::problems::{Reporter, Severity};
 
-/// Listing the rules is expensive if there are many, so it is done this rarely unless a fault is suspected.
+/// Listing the firewall rules is expensive if there are many, so they are listed only at this interval unless a fault is suspected.
 const FIREWALL_EVERY: Duration = Duration::from_secs(300);
 const FIREWALL_GAP: Duration = Duration::from_secs(8);
 const FIREWALL_WITHIN: Duration = Duration::from_secs(10);
@@ -70,8 +70,8 @@ impl<'a> Host<'a> {
         self.firewall.show(Severity::Warning, dropped, firewall::REMEDY);
     }
 
-    /// Fails if this error of a sandbox comes from the file system of the data directory. With another snapshotter than the
-    /// default one, containerd can use any file system, so the file system alone is no fault.
+    /// Fails if this sandbox error is caused by the file system of the data directory. The type of the file system alone is not a
+    /// fault, because containerd can use any file system with a snapshotter other than the default.
     pub fn check_file_system(&self, sandbox_error: &str) -> Result<(), Reason> {
         if self.config.own_runtime.is_some() || !sandbox_error.contains(ROOT_NOT_MOUNTED) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Finds the ports that a system pod in the host's network needs, and that another process listens on.
+//! Finds port conflicts: a system pod in the host's network needs a port, but another process listens on it.
 //!
 //! The ports are read from the pod's arguments, variables and configuration, so that they follow the cluster's settings. A process
 //! belongs to a pod if its cgroup has the pod's uid in its name.
@@ -17,7 +17,8 @@ const LOOPBACK: Option<IpAddr> = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
 pub(super) struct PodPorts {
     /// The uid of kube-proxy's pod, and the configuration that this pod has started with.
     pub kube_proxy: (String, Value),
-    /// The process of each listening socket that matters, by the socket's inode. A search reads the descriptors of all processes.
+    /// Caches the process of each relevant listening socket, by the socket's inode. Finding a process requires reading the
+    /// descriptors of all processes.
     holders: BTreeMap<u64, Holder>,
     reporter: Reporter,
 }
@@ -31,7 +32,7 @@ impl PodPorts {
         }
     }
 
-    /// Reports the conflicts. Returns the reason for each pod that has one, by the pod's name.
+    /// Reports the port conflicts. Returns a reason for each pod that has a conflict, keyed by the pod's name.
     pub fn follow(&mut self, pods: &[Value]) -> BTreeMap<String, Reason> {
         let listeners = ports::listeners();
         self.holders.retain(|inode, _| listeners.iter().any(|listener| listener.inode == *inode));

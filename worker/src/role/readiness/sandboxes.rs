@@ -1,5 +1,5 @@
-//! The pods whose sandboxes the kubelet cannot create. Their status does not say why, and a node may not read events, so this follows the
-//! kubelet's log.
+//! Tracks the pods whose sandboxes the kubelet cannot create. A pod's status does not say why, and a node is not allowed to read
+//! events, so this module follows the kubelet's log.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,7 +20,7 @@ pub(super) struct Sandboxes {
     log: PathBuf,
     offset: u64,
     read_failures: Failures,
-    /// By namespace and name: the last error, and the number of attempts.
+    /// The last error and the number of attempts, keyed by the pod's namespace and name.
     pub failed: BTreeMap<(String, String), (String, u32)>,
 }
 
@@ -49,7 +49,7 @@ impl Sandboxes {
 
     fn new_lines(&mut self) -> io::Result<String> {
         let mut file = match File::open(&self.log) {
-            // An operator may delete the file at any time, and the next line creates it again.
+            // An operator may delete the log file at any time, and the next log line creates it again.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
             opened => opened?,
         };
@@ -64,7 +64,7 @@ impl Sandboxes {
     }
 }
 
-/// True if the pod asks for something that can make its own sandbox fail while those of others work.
+/// True if the pod asks for something that can make its own sandbox fail while the sandboxes of other pods work.
 pub(super) fn may_be_own_fault(pod: &Value, error: &str) -> bool {
     if error.contains(ROOT_NOT_MOUNTED) {
         return false;

@@ -1,6 +1,6 @@
-//! Notices a containerd that runs without the service that the kubelet needs (CRI).
+//! Detects that containerd runs without the service that the kubelet needs (CRI).
 //!
-//! If a plugin rejects its settings, containerd starts without it and never tries that plugin again.
+//! If a plugin rejects its settings, containerd starts without that plugin and never tries it again.
 
 use std::time::Duration;
 

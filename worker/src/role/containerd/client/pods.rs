@@ -57,13 +57,13 @@ struct PodSandboxStatus {
 
 #[derive(Clone, PartialEq, Message)]
 struct NetworkStatus {
-    /// Empty for a pod in the host's network, and for one that was stopped.
+    /// Empty for a pod in the host's network, and for a stopped pod.
     #[prost(string, tag = "1")]
     ip: String,
 }
 
 impl Client {
-    /// Stops the pods for whose address `is_stale` returns true. The kubelet starts them again with new addresses.
+    /// Stops each pod if `is_stale` returns true for its address. The kubelet starts those pods again with new addresses.
     ///
     /// # Errors
     /// Returns the first error, but still tries to stop all other pods.
