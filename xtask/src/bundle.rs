@@ -1,6 +1,6 @@
 //! `cargo xtask bundle`: builds the self-contained k0s binary (the *bundle*), which needs nothing else on a host.
 //!
-//! Links k0s and its launcher statically. It then appends k0s, the programs of a node and optionally the system images to the
+//! The task links k0s and its launcher statically. It then appends k0s, the programs of a node and optionally the system images to the
 //! launcher (crate `payload`), and writes checksums and a bill of materials beside the result. Invariant: two builds of the same
 //! sources with the same tools and the same Debian packages give identical files.
 
@@ -20,7 +20,7 @@ use crate::sbom::Materials;
 use crate::versions::Versions;
 use crate::{files, images, sbom, upstream, xtables};
 
-/// Limit for a bundle without images, for people who install it through slow connections.
+/// Size limit for a bundle without images, because some people install it over slow connections.
 const BYTES_MAX: u64 = 100_000_000;
 
 #[derive(Args, Default)]

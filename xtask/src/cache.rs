@@ -1,8 +1,8 @@
 //! Directory of finished upstream programs and images, outside every checkout.
 //!
 //! Invariant: an entry that has its final name is complete. It is filled under another name and then renamed, while a lock file
-//! for that name is held. So an interrupted call cannot publish half an entry, and concurrent calls do not build it twice.
-//! Callers name an entry with a [`key`] of everything that its content depends on.
+//! for the final name is held. So an interrupted call cannot publish half an entry, and concurrent calls do not build it twice.
+//! Callers name an entry with a [`key`], a hash of everything that its content depends on.
 
 use std::env;
 use std::fs::{self, File};

@@ -67,7 +67,7 @@ impl Places {
     }
 
     /// Returns the rustc flags for static linking and for remapping source paths, which appear in panic messages. If several
-    /// prefixes match a path, rustc uses the last.
+    /// prefixes match a path, rustc uses the last prefix.
     fn flags(&self) -> String {
         let mut flags = vec!["-Ctarget-feature=+crt-static".to_owned()];
         for (path, name) in

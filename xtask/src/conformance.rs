@@ -31,7 +31,7 @@ pub struct Options {
     /// Run only tests whose name matches this regular expression
     #[arg(default_value = "", hide_default_value = true)]
     pattern: String,
-    /// Tests that run at the same time. Those that disturb others run alone, after them
+    /// Number of tests that run at the same time. Tests that disturb other tests run alone, at the end
     #[arg(long, default_value_t = 4, value_name = "N")]
     parallel: u32,
     /// Existing k0s executable [default: a release build of this checkout]
@@ -120,7 +120,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Standard output of a `k0s` command about this cluster.
+    /// Runs a `k0s` command against this cluster, and returns its standard output.
     fn output(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(&self.k0s);
         command.args(arguments).arg("--data-dir").arg(&self.dir).arg("--run-dir").arg(self.dir.join("run"));

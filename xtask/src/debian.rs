@@ -1,9 +1,9 @@
 //! Unpacks Debian packages: programs that are not written in Go, and libraries that Go programs are linked with.
 //!
-//! apt downloads them and verifies the archive's signatures. Its state is a directory of our own, so neither the packages nor the
-//! package sources of this machine matter, and root is not needed. Packages come from a stable release with its security
-//! updates and are not pinned: the archive keeps no superseded versions. The downloads are therefore listed beside the files,
-//! for the bill of materials of a bundle.
+//! apt downloads the packages and verifies the archive's signatures. apt keeps its state in a directory of our own, so neither the
+//! packages nor the package sources of this machine matter, and root is not needed. Packages come from a stable release with its
+//! security updates. They are not pinned, because the archive keeps no superseded versions. The downloaded packages are therefore
+//! listed beside the unpacked files, for the bill of materials of a bundle.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,9 @@ use crate::cache::{self, Cache};
 use crate::files;
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
-/// Directory of a cache entry with the unpacked files.
+/// The directory inside a cache entry that holds the unpacked files.
 const ROOT: &str = "root";
-/// Directory with a file for each package, where scanners look in an image that has no dpkg.
+/// Directory with a file for each package. Vulnerability scanners look there if an image has no dpkg.
 const STATUS: &str = "var/lib/dpkg/status.d";
 /// File in a cache entry that lists its packages, one per line.
 const LIST: &str = "packages";
@@ -121,7 +121,8 @@ impl Apt {
     }
 
     fn run<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Result<()> {
-        // apt reads this configuration file after the machine's own configuration, so a proxy that is named there still applies.
+        // apt reads this configuration file in addition to the machine's configuration, and after it. So a proxy in the machine's
+        // configuration still applies.
         run(Command::new("apt-get")
             .arg("--config-file")
             .arg(&self.configuration)

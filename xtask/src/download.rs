@@ -1,7 +1,7 @@
 //! Installs official release binaries instead of compiling them.
 //!
-//! Nothing is installed unless every program has the expected SHA-256: the one pinned in `versions.toml`, or else the one that
-//! the server publishes beside the program (which protects against damage, not against a malicious server). Files that an
+//! Nothing is installed unless every program has the expected SHA-256. That is the digest pinned in `versions.toml`, or else the digest
+//! that the server publishes beside the program (which protects against damage, not against a malicious server). Files that an
 //! interrupted call has downloaded are kept apart, and the next call completes them.
 //! curl does the transfer: it knows the user's proxies and certificates, and keeps an HTTP and TLS stack out of xtask.
 
@@ -21,7 +21,7 @@ use crate::versions::{Download, Group};
 
 /// Limit on the number of times that a broken transfer is resumed. Each attempt must have received something.
 const RESUMPTIONS_MAX: u32 = 20;
-/// A server that takes longer counts as unreachable when `make run` chooses its programs.
+/// When `make run` chooses its programs, a server that takes longer than this to answer counts as unreachable.
 const PROBE_SECONDS: &str = "4";
 /// Exit statuses of curl when the server does not support ranges or the file cannot be completed.
 const CANNOT_RESUME: [i32; 2] = [33, 36];
@@ -122,7 +122,7 @@ fn fetch_verified(url: &str, expected: &str, file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Completes a file that an earlier call has left, or removes it if the result has the wrong checksum.
+/// Completes a partial download that an earlier call has left. Removes the file if the result has the wrong checksum.
 fn complete(url: &str, expected: &str, file: &Path) -> Result<bool> {
     if digest_of(file)? == expected {
         return Ok(true);

@@ -1,7 +1,7 @@
-//! Compiles one group of binaries from its Go module: upstream's commands, or ours that link upstream's packages.
+//! Compiles one group of binaries from its Go module. They are upstream's commands, or our commands that link upstream's packages.
 //!
-//! The result depends on `go.mod`, `go.sum`, the Go files beside them, our flags, the toolchain and the platform, and on nothing
-//! else: these make up the cache key, and Go settings of the user's environment that could change the output are overridden.
+//! The result depends only on `go.mod`, `go.sum`, the Go files beside them, our flags, the toolchain and the platform. These inputs
+//! make up the cache key. Go settings in the user's environment that could change the output are overridden.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -24,9 +24,10 @@ use crate::{debian, go_progress, xtables};
 const INSTALL_GO: &str = "install it from https://go.dev/dl/ and put its bin directory on PATH, or give official binaries \
                           instead (`cargo xtask kubernetes --download`, `make run BIN_DIR=...`)";
 
-/// Flags of every build. The compiler flags save time without changing the generated code. They turn off debug data (DWARF),
-/// which the linker would drop anyway, use one thread per package, since every processor already compiles a package, and skip
-/// garbage collection below 512 MB.
+/// Flags of every build. The compiler flags save time without changing the generated code:
+/// - no debug data (DWARF), which the linker would drop anyway;
+/// - one thread per package, since every processor already compiles a package;
+/// - no garbage collection below 512 MB.
 const FLAGS: [&str; 3] = ["-mod=readonly", "-trimpath", "-gcflags=all=-dwarf=false -c=1 -d=gcstart=512"];
 
 /// A Go toolchain that is new enough.
@@ -146,8 +147,8 @@ fn go_with_flags(group: &Group, patched: Option<&Patched>, command: &[&str]) -> 
         .args(command)
         .args(FLAGS)
         .args(["-tags", &group.tags.join(",")])
-        // The compiler is faster when it collects garbage less often. Peak memory is the linker's, which needs hardly more with
-        // 400 than with 200.
+        // The compiler is faster when it collects garbage less often. The linker determines the peak memory, and it needs hardly
+        // more with `GOGC=400` than with 200.
         .env("GOGC", "400")
         .env("GOARCH", Arch::target().name())
         .envs((!Arch::target().is_host()).then(|| ("CC", Arch::target().cc())))
@@ -155,8 +156,8 @@ fn go_with_flags(group: &Group, patched: Option<&Patched>, command: &[&str]) -> 
     go
 }
 
-/// Returns the environment variables with which the C compiler finds the group's libraries, so these need not be installed. No
-/// flag contains their path, so the path has no effect on the built program.
+/// Returns the environment variables with which the C compiler finds the group's libraries, so the libraries need not be
+/// installed. No flag contains their path, so the path has no effect on the built program.
 fn c_libraries(cache: &Cache, group: &Group) -> Result<Vec<(&'static str, OsString)>> {
     let Libraries { packages, ldflags } = &group.libraries;
     if packages.is_empty() {
@@ -167,8 +168,8 @@ fn c_libraries(cache: &Cache, group: &Group) -> Result<Vec<(&'static str, OsStri
     let archive = files.iter().find(|file| file.extension().is_some_and(|extension| extension == "a"));
     let archive = archive.with_context(|| format!("{} have no static library", packages.join(", ")))?;
     let dir = archive.parent().expect("a file has a directory");
-    // A cross compiler ignores LIBRARY_PATH and needs `-L`. Its programs are therefore reproducible only with the same cache
-    // path.
+    // A cross compiler ignores LIBRARY_PATH and needs `-L`. Cross-compiled programs are therefore reproducible only with the
+    // same cache path.
     let place = if Arch::target().is_host() { String::new() } else { format!("-L{} ", dir.display()) };
     Ok(vec![
         ("C_INCLUDE_PATH", root.join("usr/include").into()),
@@ -187,7 +188,7 @@ fn c_compiler(group: &Group, file: &str, output: &Path) -> Result<Command> {
     Ok(cc)
 }
 
-/// The Go files of a module, by path. Only modules with a program of ours have any.
+/// The Go files of a module, by path. Only the modules that contain one of our own programs have Go files.
 fn sources(dir: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     let unreadable = || format!("cannot read {}", dir.display());
     let mut sources = BTreeMap::new();
@@ -204,7 +205,7 @@ fn sources(dir: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     Ok(sources)
 }
 
-/// `go1.26.8`, `1.26.8` and `go1.27rc1` as comparable numbers; a part that is not a number counts as 0.
+/// Parses a version such as `go1.26.8`, `1.26.8` or `go1.27rc1` into comparable numbers. A part that is not a number counts as 0.
 fn release(version: &str) -> [u32; 3] {
     let mut parts = version.trim_start_matches("go").split('.').map(|part| {
         let digits = part.find(|c: char| !c.is_ascii_digit()).map_or(part, |end| &part[..end]);

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-/// `go` with the toolchain on PATH (it downloads no other) and without settings that change its output.
+/// A command for `go` that uses the toolchain on PATH, downloads no other toolchain, and ignores settings that change its output.
 pub fn go_command() -> Command {
     let mut go = Command::new("go");
     go.env("GOTOOLCHAIN", "local").env("GOWORK", "off").env("GOFLAGS", "");

@@ -64,7 +64,7 @@ struct Definitions {
 #[serde(deny_unknown_fields)]
 struct Debian {
     suite: String,
-    /// The suite's number.
+    /// The release number of the Debian suite.
     release: String,
 }
 
@@ -89,10 +89,10 @@ struct Image {
     more_tags: Vec<String>,
     /// Names of layers, bottom first.
     layers: Vec<String>,
-    /// Program that a container runs whatever its arguments are; none by default.
+    /// The image's entry point, which a container runs with any arguments. By default there is no entry point.
     #[serde(default)]
     entrypoint: String,
-    /// Arguments of a container that has none of its own.
+    /// The default arguments, for a container that specifies no arguments.
     #[serde(default)]
     arguments: Vec<String>,
     /// Numeric user and group; root by default.
@@ -102,7 +102,7 @@ struct Image {
     bundle: Bundle,
 }
 
-/// Archives of images that every test with pods needs.
+/// The archives with the images that every test with pods needs.
 #[derive(Debug)]
 pub struct Bundles {
     pub system: PathBuf,
@@ -149,7 +149,8 @@ pub fn of_addons(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<
     Ok(Bundle::Addons.in_directory(&pack(cache, versions, Definitions::read(upstream)?, &[Bundle::Addons])?))
 }
 
-/// Writes the image of k0s to `path`: its layers, then the system images, the entry point and the k0s binary. The release is its tag.
+/// Writes the container image of k0s to `path`: the base layers, then the system images, the entry point and the k0s binary. The
+/// image's tag is the release.
 ///
 /// Docker can load the archive too. The layers are uncompressed, because older Docker releases cannot read zstd and the large
 /// files are compressed already.
@@ -258,7 +259,7 @@ impl Sources {
             let mut recipe = format!("{layer:?}");
             for (group, program) in layer.programs.values().map(|name| group_and_program(name)) {
                 let group = versions.group(group)?;
-                // The compiler of given programs and of C programs is unknown, so hash their bytes. The C program `pause` then
+                // The compiler is unknown for programs from `--from` and for C programs, so hash their bytes. The C program `pause` then
                 // gets a tag per architecture, which is fine because each node chooses its own pause image.
                 recipe += &match group.given.is_some() || group.packages[program].ends_with(".c") {
                     true => cache::key(&[&files::read(&sources.groups[&group.name].join(program))?]),
@@ -316,7 +317,7 @@ impl Definitions {
         toml::from_str(text).context("in images.toml")
     }
 
-    /// The images of these bundles, and the layers that they are made of.
+    /// Keeps only the images of these bundles, and the layers that those images are made of.
     fn only(mut self, bundles: &[Bundle]) -> Self {
         self.images.retain(|_, image| bundles.contains(&image.bundle));
         let used: BTreeSet<&String> = self.images.values().flat_map(|image| &image.layers).collect();
@@ -408,7 +409,7 @@ fn layout<'a>(
         for tag in [&image.tag].into_iter().chain(&image.more_tags) {
             let mut descriptor = manifest.descriptor("application/vnd.oci.image.manifest.v1+json");
             descriptor["annotations"] = json!({
-                // containerd names the image by the first annotation. The second is the OCI standard's.
+                // containerd takes the image's name from the first annotation. The second annotation is the one that the OCI standard defines.
                 "io.containerd.image.name": format!("{name}:{tag}"),
                 "org.opencontainers.image.ref.name": tag,
             });
@@ -583,9 +584,9 @@ mod tests {
         let definitions = Definitions::parse(CHECKED_IN).unwrap();
         let versions = Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream")).unwrap();
         for (name, image) in definitions.images.iter().filter(|(_, image)| image.bundle == Bundle::System) {
-            // The last layer has the name of the group whose program the image is for.
+            // The last layer is named after the group that builds the image's program.
             let group = versions.group(image.layers.last().unwrap()).unwrap();
-            // The pause process has a version of its own, which its flags state.
+            // The pause program has a version of its own, which is in the group's build flags.
             let has = |version: &str| image.tag.replace("{kubernetes}", &group.version).contains(version);
             let flags = group.ldflags();
             let stated =

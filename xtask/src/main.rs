@@ -1,8 +1,8 @@
 //! `cargo xtask`: developer tasks, which the Makefile calls as well.
 //!
 //! Progress goes to stderr. stdout carries only the result (a path), so that `dir=$(cargo xtask kubernetes)` works. [`upstream`]
-//! builds the programs that we do not write, [`images`] the system images; [`bench`], [`differential`] and [`suites`] compare our
-//! datastore with others. Nothing in this crate is part of the product.
+//! builds the third-party programs, and [`images`] builds the system images. [`bench`], [`differential`] and [`suites`] compare our
+//! datastore with other datastores. Nothing in this crate is part of the product.
 
 mod arch;
 mod bench;
@@ -70,7 +70,7 @@ enum Task {
         #[arg(long)]
         first: bool,
     },
-    /// Download the makers' own files of Kubernetes, containerd, runc and Helm, verify their SHA-256, and print the directory
+    /// Download the official releases of Kubernetes, containerd, runc and Helm, verify their SHA-256, and print the directory
     Published {
         /// Server that has the files under <URL>/<maker's host>/<path>
         #[arg(long, value_name = "URL")]
@@ -79,7 +79,7 @@ enum Task {
         #[arg(long)]
         probe: bool,
     },
-    /// Serve an HTTP proxy on the loopback of the host that xtask/host.sh starts with DIR, for make run
+    /// Serve an HTTP proxy on the loopback of the isolated host that xtask/host.sh starts with DIR, for make run
     Proxy { dir: PathBuf, port: u16 },
     /// Build the system images as one file that k0s imports, and print its path
     Images {

@@ -1,7 +1,7 @@
 //! A patched copy of an upstream module. It is used for test suites that must start our server, and for programs with a bug that
 //! we fix.
 //!
-//! Go refuses to replace files in its module cache (`-overlay`), so the group's directory and the whole module are copied beside the
+//! Go refuses to replace files in its module cache (`-overlay`). So the group's directory and the whole module are copied beside the
 //! binaries, built there, and removed again. `go.rs` is the only caller.
 
 use std::collections::BTreeSet;
@@ -88,7 +88,7 @@ fn edit(group: &Group, sources: &Path) -> Result<()> {
     }
 }
 
-/// Parts of the cache key that only patched groups and test suites have.
+/// Returns the additional parts of the cache key for a patched group or a test suite.
 pub fn key(group: &Group) -> Result<Vec<Vec<u8>>> {
     let mut parts = Vec::new();
     if group.tests {
@@ -107,7 +107,7 @@ pub fn key(group: &Group) -> Result<Vec<Vec<u8>>> {
     Ok(parts)
 }
 
-/// Directory in Go's module cache with the sources of a module of the group, downloaded now unless the cache has them.
+/// Returns the directory in Go's module cache that has the sources of `module`. Downloads the module if the cache lacks it.
 pub fn module_dir(group: &Group, module: &str) -> Result<PathBuf> {
     let mut dir = String::new();
     for question in [&["mod", "download"][..], &["list", "-mod=readonly", "-m", "-f", "{{.Dir}}"]] {

@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Limit on concurrent connections. Further ones wait.
+/// Limit on concurrent connections. Further connections wait.
 const CONNECTIONS_MAX: usize = 64;
 const HEAD_BYTES_MAX: u64 = 64 << 10;
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);

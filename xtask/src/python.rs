@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::cache::{self, Cache};
 
-/// Installed in this order: packages of the second file that come as source are built with those of the first.
+/// The files are installed in this order. Source packages in the second file are built with the packages in the first file.
 const REQUIREMENTS: [&str; 2] = ["build-requirements.txt", "requirements.txt"];
 const INSTALL_PYTHON: &str = "apt-get install python3-venv";
 
@@ -57,7 +57,7 @@ fn identity() -> Result<String> {
 }
 
 fn run(command: &mut Command) -> Result<()> {
-    // Captured, because stdout is for the task's result.
+    // Capture the output, because stdout is reserved for the task's result.
     let output = command.output().with_context(|| format!("cannot run {:?}", command.get_program()))?;
     if !output.status.success() {
         bail!("{command:?} failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());

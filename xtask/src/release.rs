@@ -36,7 +36,7 @@ pub struct Options {
     /// URL at which the files will be published; install.sh then needs no argument
     #[arg(long, value_name = "URL", value_parser = url)]
     url: Option<String>,
-    /// Pack this k0s instead of building one; for one architecture
+    /// Pack this k0s instead of building one; works for a single architecture only
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
     /// Write only the files of --arch, without checksums and signatures

@@ -1,7 +1,7 @@
 //! Software bill of materials of a bundle, as SPDX 2.3 in JSON.
 //!
-//! Lists what is inside by asking the tools that put it there: Go modules are read from the programs themselves, crates from
-//! cargo, Debian packages from the list that `debian.rs` made of them. Invariant: equal programs give an equal document. `bundle.rs` is
+//! The contents are listed by asking the tools that built the bundle. Go modules are read from the programs themselves, crates from
+//! cargo, and Debian packages from the list that `debian.rs` wrote. Invariant: equal programs give an equal document. `bundle.rs` is
 //! the only caller.
 
 use std::collections::BTreeSet;
@@ -141,7 +141,7 @@ fn crate_of_line(line: &str) -> Result<Part> {
     let mut words = package.split(' ');
     let name = words.next().unwrap_or_default().to_owned();
     let version = words.next().unwrap_or_default().trim_start_matches('v').to_owned();
-    // Old manifests separate alternatives by a slash, which SPDX does not know.
+    // Old manifests separate alternative licences with a slash, which is not valid in SPDX.
     let licence = licence.trim_end_matches(" (*)").replace('/', " OR ");
     Ok(Part { url: format!("pkg:cargo/{name}@{version}"), name, version, licence, sha256: None })
 }
@@ -202,7 +202,7 @@ fn c_library() -> Result<Part> {
 fn go_modules(program: &Path) -> Result<Vec<Part>> {
     let mut version = go_command();
     let text = match output(version.args(["version", "-m", "-json"]).arg(program)) {
-        // A packager's tools may have moved the module list within the executable, so that Go cannot find it.
+        // A packager's tools may have moved the module list within the executable, so that Go cannot find the list.
         Err(error) if error.to_string().contains("not a Go executable") => return Ok(vec![opaque(program)?]),
         text => text?,
     };

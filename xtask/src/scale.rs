@@ -26,10 +26,10 @@ pub struct Options {
     /// Datastore of the cluster
     #[arg(long, default_value = "raft", value_parser = ["raft", "sqlite"])]
     storage: String,
-    /// Run the datastore in processes of its own, to compare their costs
+    /// Run the datastore in separate processes, to compare their resource usage
     #[arg(long, value_parser = ["ours", "etcd"], conflicts_with = "storage")]
     external: Option<String>,
-    /// Members of that datastore
+    /// Number of members of the external datastore
     #[arg(long, default_value = "1", requires = "external")]
     members: NonZeroU32,
     /// Existing k0s executable [default: a release build of this checkout]
@@ -59,6 +59,6 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
         };
         driver.arg("--external").arg(program).args(["--members", &options.members.to_string()]);
     }
-    // The driver replaces this process: it receives the signals, and the shell waits until it has stopped the cluster.
+    // The driver replaces this process, so that the driver receives the signals, and the shell waits until the cluster is stopped.
     Err(driver.exec()).context("cannot run cargo")
 }

@@ -11,7 +11,7 @@ pub struct Options {
     /// Duration of the run
     #[arg(long, default_value_t = 1.0)]
     hours: f64,
-    /// First seed. Repeated runs need different ones to see anything new
+    /// First seed. Repeated runs need different seeds to find anything new
     #[arg(long, default_value_t = 1_000_000)]
     seed: u64,
 }

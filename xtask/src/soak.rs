@@ -1,4 +1,5 @@
-//! `cargo xtask soak`: builds our kine, and a real etcd only if that is to be tested, then starts the soak test (crate `conformance`).
+//! `cargo xtask soak`: builds our kine, then starts the soak test (crate `conformance`). A real etcd is built only if the test is to
+//! run against etcd.
 //!
 //! All flags are passed on to the test.
 

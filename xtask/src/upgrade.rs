@@ -1,7 +1,7 @@
 //! `cargo xtask upgrade GROUP VERSION`: moves one group to another upstream release.
 //!
-//! Edits every `go.mod` that has the group's module, and its `go.sum`, with Go's own tools, then writes the versions that Go selected to
-//! `versions.toml`. It builds and tests nothing, and tells the user to do so.
+//! The task uses Go's own tools to edit every `go.mod` that has the group's module, and the matching `go.sum`. It then writes the
+//! versions that Go selected to `versions.toml`. It builds and tests nothing, and tells the user to build and test.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -104,7 +104,8 @@ pub fn run(root: &Path, versions: &Versions, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Requires the new release of the group's module, and of modules that the project releases together with it.
+/// Returns `go mod edit` flags that require the new release of the group's module, and of the modules that the project releases
+/// together with it.
 fn require_release(go_mod: &GoMod, group: &Group, new: &str) -> Vec<String> {
     let project: Vec<&str> = group.module.split('/').take(2).collect();
     let old = format!("v{}", group.version);

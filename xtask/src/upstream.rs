@@ -11,7 +11,7 @@ use crate::patched::DATA;
 use crate::versions::{Group, Versions};
 use crate::{download, images, python, xtables};
 
-/// Name in the collecting directory, and the file it leads to.
+/// The name of a link in the directory that collects the programs, and the file that the link leads to.
 type Link = (String, PathBuf);
 
 /// Groups with the programs that k0s starts on a node.
@@ -20,7 +20,8 @@ pub const NODE: &[&str] = &["containerd", "runc", "kubernetes", "konnectivity", 
 /// Directory for tests with programs as the Kubernetes project releases them.
 const OFFICIAL: &str = "official";
 
-/// Directory with every program of `groups`: the group's own directory for one group, else links to all of them.
+/// Returns a directory with every program of `groups`. For one group, this is the group's own directory. For several groups, it
+/// is a directory of links to all their programs.
 pub fn build(cache: &Cache, versions: &Versions, groups: &[&str]) -> Result<PathBuf> {
     let go = Go::find(&versions.go)?;
     if let [only] = groups {

@@ -44,11 +44,11 @@ struct Minor {
     version: String,
 }
 
-/// Binaries that one `go.mod` builds.
+/// A group of binaries that are built from one `go.mod`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Group {
-    /// The table's key.
+    /// The key of the group's table in `versions.toml`.
     #[serde(skip)]
     pub name: String,
     /// Directory of the group's `go.mod`. In `versions.toml` it is relative to that file, and defaults to the group's name.
@@ -57,13 +57,13 @@ pub struct Group {
     /// The earlier Kubernetes minor release that was selected for this group. `<minor>.mod` is then used instead of `go.mod`.
     #[serde(skip)]
     pub minor: Option<String>,
-    /// Directory with programs that others have built, which replace ours (`official.rs`).
+    /// Directory with programs that others have built, which replace our builds (`official.rs`).
     #[serde(skip)]
     pub given: Option<PathBuf>,
     /// If true, the group stays at the newest Kubernetes release even when an earlier minor release is selected.
     #[serde(default)]
     always_newest: bool,
-    /// The Go module whose release `version` is.
+    /// The Go module to which `version` refers.
     pub module: String,
     pub version: String,
     #[serde(default)]
@@ -89,13 +89,13 @@ pub struct Group {
     /// Directories of `module` that the tests read, kept beside the binaries.
     #[serde(default)]
     pub data: Vec<String>,
-    /// File that the tests read from another module of `go.mod` -> that module.
+    /// Maps each file that the tests read from another module in `go.mod` to that module.
     #[serde(default)]
     pub files: BTreeMap<String, String>,
     /// Name of the binary -> Go package.
     #[serde(default)]
     pub packages: BTreeMap<String, String>,
-    /// Binary that is several programs -> the names it is started under. Names other than its own become links beside it.
+    /// Maps each multi-call binary to the names that it is started under. Names other than its own become links beside the binary.
     #[serde(default)]
     pub links: BTreeMap<String, Vec<String>>,
     pub download: Option<Download>,
@@ -122,7 +122,8 @@ pub struct Download {
     /// Programs of the group that the server does not have.
     #[serde(default)]
     pub without: Vec<String>,
-    /// `<arch>/<program>` -> lower-case hex digest of its file or archive. It is used instead of the one that the server publishes.
+    /// `<arch>/<program>` -> lower-case hex digest of the program's file or archive. It is used instead of the digest that the
+    /// server publishes.
     #[serde(default)]
     pub sha256: BTreeMap<String, String>,
 }
@@ -241,7 +242,7 @@ impl Group {
         })
     }
 
-    /// Those of `programs` that the project's download server has.
+    /// The subset of `programs` that the project's download server has.
     pub fn official_programs(&self) -> impl Iterator<Item = &String> {
         let without = self.download.as_ref().map_or(&[][..], |download| &download.without);
         self.programs().filter(|name| !without.contains(name))
@@ -347,7 +348,7 @@ mod tests {
         let kubernetes =
             go_mod.split("k8s.io/kubernetes v1.").nth(1).and_then(|rest| rest.split_whitespace().next());
         for (old, new) in go_mod.lines().filter_map(|line| line.trim().split_once(" => ")) {
-            // Kubernetes publishes the libraries in its own directory under these versions.
+            // Kubernetes publishes the libraries from its `staging` directory under these versions.
             assert_eq!(
                 Some(new.to_owned()),
                 kubernetes.map(|release| format!("{old} v0.{release}")),

@@ -1,4 +1,5 @@
-//! Checks the manual: links lead to files and headings that exist, the book has every page, and pages that sources name exist.
+//! Checks the manual: links lead to files and headings that exist, the book lists every page, and every page that the source code
+//! mentions exists.
 
 use std::collections::BTreeSet;
 use std::fs;

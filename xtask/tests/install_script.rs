@@ -1,4 +1,4 @@
-//! `install.sh` on small releases, all of whose files have valid signatures.
+//! Tests `install.sh` with small releases, all of whose files have valid signatures.
 
 use std::path::Path;
 use std::process::Command;

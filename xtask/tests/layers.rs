@@ -18,7 +18,7 @@ use syn::{Attribute, Ident, UseTree, Visibility};
 /// Path of the table of layers, relative to the root of the checkout.
 const TABLE: &str = "xtask/tests/layers.toml";
 const COMPAT: &str = "compat";
-/// Limit on the re-exports that are followed for one path. It ends the search in glob imports that lead to each other.
+/// Limit on the re-exports that are followed for one path. It ends the search if glob imports form a cycle.
 const HOPS_MAX: usize = 6;
 
 #[test]
@@ -285,7 +285,7 @@ impl Source {
         pairs
     }
 
-    /// True if the path, or a re-export on its way, leads into `compat`.
+    /// True if the path leads into `compat`, directly or through a re-export.
     fn reaches_compat(&self, from: &[String], path: &[String], hops: usize) -> bool {
         let Some(hops) = hops.checked_sub(1) else { return false };
         let mut at = from.to_vec();
@@ -310,7 +310,7 @@ impl Source {
         is_compat(&at)
     }
 
-    /// The module that declares a name: `at` itself, or one whose names it imports with a glob.
+    /// The module that declares a name: `at` itself, or a module whose names `at` imports with a glob.
     fn owner(&self, at: &[String], name: &str, hops: usize) -> Option<Segments> {
         let module = &self.modules[at];
         if module.items.contains(name) || module.names.contains_key(name) {
@@ -327,7 +327,7 @@ impl Source {
         self.modules.iter().any(|(path, module)| is_compat(path) && module.items.contains(name))
     }
 
-    /// Adds the modules that `path` leads through to `passed`. Returns the module that it names, if it names one.
+    /// Adds the modules that `path` leads through to `passed`. If the whole path names a module, returns that module.
     fn follow(
         &self,
         from: &[String],

@@ -43,7 +43,7 @@ fn one_place_replaces_a_file() {
         // SQLite writes these files and their companions. Closing a second descriptor for them would release SQLite's locks.
         "kine-rs/src/backend/sqlite.rs",
         "kine-rs/src/backend/sqlite/fill.rs",
-        // These move files or directories that exist already.
+        // The code in these files only moves files or directories that exist already.
         "controller/src/backup/restore.rs",
         "controller/src/cli/fetch.rs",
         "controller/src/moving/files.rs",
@@ -60,7 +60,7 @@ fn one_place_replaces_a_file() {
 #[test]
 fn one_place_backs_off() {
     let exceptions = [
-        // This computes an election timetable that all members share, not pauses after failures.
+        // This file computes an election timetable that all members share. It does not compute pauses after failures.
         "raftstore/src/machine/elections.rs",
     ];
     let doublings = ["pause * 2", "2 * pause", "pause *= 2", "delay * 2", "after * 2", "saturating_pow("];
@@ -83,7 +83,7 @@ fn one_place_downloads() {
 
 #[test]
 fn one_place_makes_a_kubernetes_client() {
-    // This file has only tests, and their client talks to a stand-in.
+    // This file has only tests, and their client talks to a mock server.
     let tests = "controller/src/compat/stored_formats.rs";
     check(
         &["ClientBuilder::", "Client::try_", "kube::Client::new"],
@@ -97,7 +97,8 @@ fn the_controller_does_not_call_the_json_gateway() {
     check(&["\"/v3/", "gateway::"], "controller/src/compat/datastore/gateway.rs", &["kine-rs/"]);
 }
 
-/// Fails if one of `signs` occurs outside `home` and `exceptions` (both are path prefixes), or if none occurs in `home`.
+/// Fails if one of the texts in `signs` occurs outside `home` and `exceptions` (both are path prefixes), or if no such text occurs
+/// in `home`.
 fn check(signs: &[&str], home: &str, exceptions: &[&str]) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut found = Vec::new();

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// Writes an archive. Arguments: its path, then name and text of each file.
+/// A Python script that writes a zip archive. Its arguments are the archive's path, then the name and the text of each file.
 const ZIP: &str = "import sys, zipfile
 with zipfile.ZipFile(sys.argv[1], 'w') as archive:
     for name, text in zip(sys.argv[2::2], sys.argv[3::2]):
@@ -64,7 +64,7 @@ impl Fixture {
         assert!(zip.status().unwrap().success());
     }
 
-    /// A program of ours that links `modules`, as they are pinned before the upgrade.
+    /// Creates a program of ours that links `modules`, pinned to their versions from before the upgrade.
     fn pin(&self, name: &str, modules: &[&str], replaced: &str) {
         let (mut require, mut imports) = (String::new(), String::new());
         for module in modules {

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use super::*;
 use crate::versions::Versions;
 
-/// Server that answers with the body of a known path, and with 404 for all others.
+/// Server that answers with the body of a known path, and with 404 for all other paths.
 #[derive(Default)]
 struct Server {
     files: BTreeMap<String, Vec<u8>>,
-    /// Path -> target of the redirection that it answers with.
+    /// Maps a path to the location that the server redirects it to.
     moved: BTreeMap<String, String>,
     /// Supports `Range: bytes=N-`.
     knows_ranges: bool,
