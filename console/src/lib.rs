@@ -20,7 +20,7 @@ use tracing_subscriber::fmt::MakeWriter;
 const LINES_MAX: usize = 4096;
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 const FLUSH_POLL: Duration = Duration::from_millis(1);
-/// Time limit for the last message.
+/// Time limit for writing the last message of a process.
 const END_WITHIN: Duration = Duration::from_secs(1);
 
 /// Logs `message` with `reason`, prints `fatal: <reason>` to stderr, and exits with status 1. Takes at most a second, even
@@ -150,7 +150,7 @@ mod tests {
     fn logging_never_waits_for_the_console_and_lost_lines_are_counted() {
         let (reader, writer) = io::pipe().unwrap();
         let queue = Queue::start(writer, notice);
-        // More than the queue and a pipe (64 KiB) hold together.
+        // This is more than the queue and a pipe (64 KiB) can hold together.
         let sent = 3 * LINES_MAX;
         let taken = (0..sent).filter(|number| queue.push(format!("{number:<99}\n").into_bytes())).count();
         assert!(taken < sent);

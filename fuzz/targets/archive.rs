@@ -1,8 +1,8 @@
-//! Fuzzes the tar file in a backup. It must be restored, or be refused with the data directory unchanged. Nothing may be written
-//! anywhere else.
+//! Fuzzes the tar file in a backup. The file must either be restored, or be refused with the data directory unchanged. Nothing
+//! may be written outside that directory.
 //!
-//! The target corrects the header checksums and compresses the input itself. Otherwise every mutation would be refused for a bad
-//! checksum or bad compression.
+//! This fuzz target corrects the header checksums and compresses the input itself. Otherwise every mutation would be refused for a
+//! bad checksum or bad compression.
 
 #![no_main]
 

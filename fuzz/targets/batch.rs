@@ -1,5 +1,5 @@
-//! Fuzzes the decoding of a batch from a log, another member or a database. It must be refused with a reason, or stay the same
-//! when it is encoded and decoded again.
+//! Fuzzes the decoding of a batch, as read from a log, another member or a database. The input must either be refused with a
+//! reason, or give a batch that stays the same when it is encoded and decoded again.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
 //! Fuzzes the certificate of a database server or of a member, together with one more certificate of its chain. Nothing may
-//! panic, and a certificate may be accepted only if the trusted CA has vouched for its content.
+//! panic, and a certificate may be accepted only if the trusted CA has signed its content, directly or through the chain.
 
 #![no_main]
 

@@ -35,7 +35,7 @@ const SEEDS: u64 = 6;
 const OPERATIONS_MAX: usize = 128;
 
 fuzz_target!(init: fuzz::write(SEEDS, database), |data: &[u8]| -> Corpus {
-    // Other inputs are refused by their first bytes, so keep them out of the corpus.
+    // SQLite refuses inputs without its magic bytes at once, so keep such inputs out of the corpus.
     if !data.starts_with(SQLITE_MAGIC) {
         return Corpus::Reject;
     }

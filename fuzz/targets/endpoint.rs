@@ -26,7 +26,7 @@ fuzz_target!(init: fuzz::write_all(ENDPOINTS.map(Vec::from)), |data: &[u8]| {
         Ok(_) => return,
         Err(error) => format!("{error} {error:?}"),
     };
-    // Check only inputs that have the word solely as the password. Anywhere else it may be a name, which is rightly shown.
+    // Check only inputs in which `PASSWORD` occurs once, as the password. Anywhere else it could be a name, which may be shown.
     let has_password = ["postgres", "postgresql", "mysql"].iter().any(|scheme| text.starts_with(&format!("{scheme}://kine:{PASSWORD}@")));
     if has_password && text.matches(PASSWORD).count() == 1 {
         assert!(!shown.contains(PASSWORD), "{shown}");

@@ -1,5 +1,5 @@
-//! Fuzzes a request that is forwarded to the leader, and its answer. Nothing may panic, and an accepted request must stay the
-//! same when it is forwarded again.
+//! Fuzzes a request that a member forwards to the raft leader, and the answer to it. Nothing may panic, and an accepted request
+//! must stay the same when it is forwarded again.
 
 #![no_main]
 

@@ -71,7 +71,7 @@ fn read(body: &[u8], piece: usize, input: &MessageDescriptor) -> Result<Vec<Byte
     })
 }
 
-/// A program's first request, as a client of the gateway sends it.
+/// Returns the first of the generated commands as the JSON request that a client of the gateway would send.
 fn request(program: &[Command]) -> Vec<u8> {
     let encoded = program.iter().find_map(|command| match command {
         Command::Range(range) => Some(("RangeRequest", range.encode_to_vec())),

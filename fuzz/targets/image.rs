@@ -1,8 +1,9 @@
-//! Fuzzes an index image. It must be read or be refused with a reason, and an image that was read must stay the same when it is
-//! written and read again. Nothing may panic, and reading must not take much more memory than the file's size.
+//! Fuzzes an index image, the file from which the datastore loads its index at a start. The image must either be read or be
+//! refused with a reason. An image that was read must stay the same when it is written and read again. Nothing may panic, and
+//! reading must not take much more memory than the file's size.
 //!
-//! The target corrects lengths and checksums as `docs/internals/formats/index-image.md` defines them. Otherwise every mutation
-//! would be refused for a bad checksum.
+//! This fuzz target corrects lengths and checksums as `docs/internals/formats/index-image.md` defines them. Otherwise every
+//! mutation would be refused for a bad checksum.
 
 #![no_main]
 
@@ -60,7 +61,7 @@ fn bytes_of(state: &State) -> Vec<u8> {
     bytes
 }
 
-/// Returns the index image of a store that has run the program's puts and deletions, and has compacted half of them.
+/// Returns the index image of a store that has run the puts and deletions among these commands, and has compacted half of them.
 fn image(program: &[Command]) -> Vec<u8> {
     let mut state = State::default();
     for command in program {

@@ -65,7 +65,7 @@ fn mend(bytes: &mut [u8]) {
     }
 }
 
-/// A log with every kind of record, and an entry for each row of the program.
+/// Returns a log file with every kind of record, and with one entry for each row that these commands write.
 fn segment(program: &[Command]) -> Vec<u8> {
     let dir = fuzz::directory();
     let (mut log, _) =

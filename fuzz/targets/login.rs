@@ -1,5 +1,5 @@
 //! Fuzzes everything that a PostgreSQL or MySQL server sends until a session is set up. Nothing may panic, and a server that does
-//! not know the password must never be taken for a server that does.
+//! not know the password must never be mistaken for a server that knows it.
 
 #![no_main]
 

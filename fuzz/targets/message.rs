@@ -6,7 +6,7 @@
 use libfuzzer_sys::fuzz_target;
 use raftstore::fuzzing::{message, read_message};
 
-/// A number above that of the last kind of message.
+/// A number that is greater than the number of every kind of message.
 const KINDS: u32 = 24;
 
 fuzz_target!(init: fuzz::write_all(messages()), |data: &[u8]| read_message(data));

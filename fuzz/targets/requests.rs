@@ -188,7 +188,7 @@ fn decode_other(kind: u8, message: Bytes) {
     }
 }
 
-/// Encodes a program's requests in this target's input format.
+/// Encodes the requests of these commands in this fuzz target's input format.
 fn frames(program: &[command::Command]) -> Vec<u8> {
     program.iter().filter_map(frame).flatten().collect()
 }

@@ -57,7 +57,7 @@ fn mend(file: &mut [u8]) {
     }
 }
 
-/// The files of a member that was restored with the program's puts and leases.
+/// Returns the row files of a member that was restored with the puts and leases of these commands.
 fn files(program: &[Command]) -> Vec<u8> {
     let (dir, batch) = (fuzz::directory(), fuzz::batch(program));
     let member =

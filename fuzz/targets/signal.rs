@@ -1,5 +1,5 @@
-//! Fuzzes an Autopilot Plan and the signal that the leader sends to a machine. Nothing may panic, and the machine must not accept
-//! a download that the Plan does not name.
+//! Fuzzes an Autopilot Plan and the upgrade request (signal) that the leader sends to a machine. Nothing may panic, and the
+//! machine must not accept a download that the Plan does not name.
 
 #![no_main]
 

@@ -24,7 +24,7 @@ fuzz_target!(init: fuzz::write(SEEDS, snapshot), |data: &[u8]| {
     }
 });
 
-/// Returns a snapshot file with one revision for each put of the program.
+/// Returns a snapshot file with one revision for each put among these commands.
 fn snapshot(program: &[Command]) -> Vec<u8> {
     let records: Vec<(RecordKey, Vec<u8>)> = (2..).zip(program).filter_map(record).collect();
     let image = Image { leases: vec![LeaseRecord::default()], ..Image::default() };

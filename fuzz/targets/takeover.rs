@@ -27,7 +27,8 @@ const ROWS_MAX: usize = 64;
 const REVISIONS: i64 = 8;
 const NAMES: [&str; 10] =
     ["/a", "/b", "/a/b", "compact_rev_key", "compact_rev_key_apiserver", "gap-7", "gap-", "", "5", "/\u{e9}"];
-/// A tag byte below this value is the number itself. Otherwise the number is in the next eight bytes.
+/// Each number in the input begins with a tag byte. A tag below this value is the number itself. Otherwise the number is in the
+/// next eight bytes.
 const LARGE: u8 = 0xf0;
 const COLUMNS: &str = "created, deleted, create_revision, prev_revision, lease";
 
@@ -220,7 +221,7 @@ fn write(opened: Opened) -> i64 {
     before + 1
 }
 
-/// Encodes a program's writes as rows in this target's input format, each with its own revision.
+/// Encodes the writes among these commands as rows in this fuzz target's input format, each with its own revision.
 fn rows(program: &[command::Command]) -> Vec<u8> {
     let mut bytes = vec![0];
     for command in program {

@@ -20,7 +20,7 @@ fn check(name: &str, program: &str) {
     run(Command::new(program).current_dir(&dir), &inputs);
 }
 
-/// Given files instead of directories, libFuzzer runs each once.
+/// Runs each input once, as libFuzzer does when it is given files instead of directories.
 fn run(target: &mut Command, inputs: &[PathBuf]) {
     let output = target.arg("-rss_limit_mb=1024").args(inputs).output().unwrap();
     let log = String::from_utf8_lossy(&output.stderr);

@@ -29,7 +29,7 @@ pub const PROGRAM: &str = "k0s";
 pub const LAUNCHED_FROM: &str = "K0S_LAUNCHED_FROM";
 /// Directory of the unpacked programs under the default data directory. The launcher looks for k0s there.
 pub const DEFAULT_DIR: &str = "/var/lib/k0s/bin";
-/// File in the directory of unpacked programs that names the payload they are from.
+/// File in the directory of unpacked programs that names the payload from which they were unpacked.
 pub const MARKER: &str = ".payload";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,8 +51,8 @@ struct Entry {
     sha256: String,
 }
 
-/// Returns true if a file belongs to root or to the user of this process. Only such a file may decide what this process executes
-/// or connects to.
+/// Returns true if a file belongs to root or to the user of this process. Only such a file may determine which program this
+/// process executes, or which address it connects to.
 pub fn is_trusted(metadata: &Metadata) -> bool {
     [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid())
 }

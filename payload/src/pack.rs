@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{Entry, FORMAT, Index, MAGIC};
 
-/// The highest level whose window (8 MiB) small machines can afford when they unpack.
+/// The highest zstd level whose window (8 MiB) still fits into the memory of small machines when they unpack.
 const COMPRESSION_LEVEL: i32 = 19;
 
 /// File to append.

@@ -1,7 +1,8 @@
 //! Reads and unpacks the files that are appended to an executable.
 //!
-//! Invariant: an unpacked file has the checksum that the index states, and appears under its name only when it is complete. The
-//! marker file is written last and names the payload that filled the directory, so that every release is unpacked once.
+//! Invariant: an unpacked file has the checksum that the payload's index states, and appears under its name only when it is
+//! complete. The marker file is written last and names the payload that filled the directory, so that every release is unpacked
+//! only once.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -71,7 +72,9 @@ impl Payload {
         }
         let (offset, length, format) = (number(0), number(1), number(2));
         if format != FORMAT {
-            return Err(damaged(format!("it has format {format}, but this binary reads only format {FORMAT}")));
+            return Err(damaged(format!(
+                "it has format {format}, but this binary reads only format {FORMAT}"
+            )));
         }
         if length > INDEX_BYTES_MAX || offset.checked_add(length) != Some(start) {
             return Err(damaged(format!("no index of {length} bytes at {offset}")));
@@ -119,7 +122,8 @@ impl Payload {
             return Ok(());
         }
         let marker = dir.join(MARKER);
-        // Remove the marker first. If unpacking is interrupted, the previous release must not take the mixed files for its own.
+        // Remove the marker first. If unpacking is interrupted, the directory has files of two releases, and the previous release
+        // must not use them.
         if fs::remove_file(&marker).is_ok() {
             lock.sync_all().map_err(|error| write(&marker, error))?;
         }
@@ -215,8 +219,8 @@ fn executable_memory(name: &str) -> io::Result<File> {
     Ok(memory?.into())
 }
 
-/// Makes `name` a hard link to `file`, so that a process has that name as its path in `/proc`, where `pidof` looks. Falls back to
-/// a symbolic link, because some file systems have no hard links.
+/// Makes `name` a hard link to `file`. A process that is started as `name` then has that path in `/proc`, where `pidof` looks
+/// for it. Falls back to a symbolic link, because some file systems have no hard links.
 fn add_name(file: &Path, name: &Path) -> io::Result<()> {
     atomic_file::replace_hard_link(file, name)
         .or_else(|_| replace_link(file.file_name().map_or(file, Path::new), name))
@@ -302,7 +306,7 @@ mod tests {
             fs::write(&path, damaged).unwrap();
             let bin = dir.path().join(format!("bin-{at}"));
             let result = Payload::open(&path).and_then(|payload| payload.unwrap().unpack(&bin));
-            // zstd ignores some bits of its frame header. If one of those was flipped, the content is still right.
+            // zstd ignores some bits of its frame header. If such a bit was flipped, the content is still right.
             match result {
                 Ok(()) => assert_eq!(fs::read(bin.join("kubernetes")).unwrap(), b"content of some length"),
                 Err(_) => assert!(!bin.join("kubernetes").exists()),

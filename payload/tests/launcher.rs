@@ -40,7 +40,10 @@ fn the_program_inside_gets_name_arguments_and_the_path_of_the_file() {
 
 #[test]
 fn a_file_without_k0s_or_with_a_damaged_one_is_refused() {
-    assert_eq!(refused(Path::new(LAUNCHER)), "Error: this binary is incomplete and does not contain k0s; install k0s again\n");
+    assert_eq!(
+        refused(Path::new(LAUNCHER)),
+        "Error: this binary is incomplete and does not contain k0s; install k0s again\n"
+    );
     let dir = tempfile::tempdir().unwrap();
     let file = bundle(dir.path());
     let mut bytes = fs::read(&file).unwrap();

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 /// Mode of a file that only its owner may read.
 pub const PRIVATE: u32 = 0o600;
 
-/// A file under its temporary name. Dropping it removes the file, unless it was published.
+/// A file that is being written under its temporary name. Dropping this value removes the file, unless it was published.
 #[derive(Debug)]
 pub struct Draft {
     file: File,
@@ -37,10 +37,10 @@ pub enum PublishError {
 }
 
 impl Draft {
-    /// Creates an empty file with `mode`, less the umask. `temporary` must be in the directory of the target.
+    /// Creates an empty file with `mode`, reduced by the umask. `temporary` must be in the same directory as the final file.
     pub fn create(temporary: &Path, mode: u32) -> io::Result<Draft> {
-        // Remove a leftover file, which may be a link, have a wider mode, or belong to another user. If it cannot be removed,
-        // creating the new file fails.
+        // Remove a leftover file, which may be a link, have a wider mode, or belong to another user. If the leftover cannot be
+        // removed, creating the new file fails.
         fs::remove_file(temporary).ok();
         let file = File::options().write(true).create_new(true).mode(mode).open(temporary)?;
         Ok(Draft { file, name: TemporaryName { path: temporary.to_owned(), is_published: false } })
@@ -70,7 +70,7 @@ impl Draft {
 impl Drop for TemporaryName {
     fn drop(&mut self) {
         if !self.is_published {
-            // The caller reports the first error, and the next attempt removes a leftover.
+            // Ignore a failure here. The caller reports the original error, and the next attempt removes a leftover file.
             fs::remove_file(&self.path).ok();
         }
     }
@@ -121,7 +121,7 @@ pub fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Makes the names in a directory durable.
+/// Syncs a directory, so that the files that were created, renamed or removed in it survive a power failure.
 pub fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }

@@ -29,7 +29,7 @@ impl Backoff {
         self.nth(self.pauses)
     }
 
-    /// The pause with this number, counted from 0. For callers that count their attempts themselves.
+    /// Returns the pause at this position in the sequence, counted from 0. This is for callers that count their attempts themselves.
     pub fn nth(&self, number: u32) -> Duration {
         self.first.saturating_mul(2_u32.saturating_pow(number)).min(self.longest)
     }

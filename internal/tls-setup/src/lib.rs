@@ -1,7 +1,7 @@
 //! Configures rustls for all clients and servers in the workspace: cryptography, protocol versions and trusted CAs.
 //!
-//! Callers decide whom they trust. No process-wide provider is installed, because a program that embeds the datastore may have
-//! its own. The `kube` crate sets up TLS for Kubernetes clients itself.
+//! Callers decide whom they trust. No process-wide crypto provider is installed, because a program that embeds the datastore may
+//! have its own provider. The `kube` crate sets up TLS for Kubernetes clients itself.
 //!
 //! This crate is internal to the workspace. Its API may change in any release.
 
@@ -106,7 +106,7 @@ impl ServerCheck for AnyServer {
     }
 }
 
-/// Accepts a server whose certificate passes `check`, and that has the key of that certificate.
+/// Returns a verifier that accepts a server if its certificate passes `check` and the server has the certificate's private key.
 pub fn verifier(check: impl ServerCheck) -> Arc<dyn ServerCertVerifier> {
     Arc::new(Verifier { check, algorithms: provider().signature_verification_algorithms })
 }
