@@ -22,7 +22,7 @@ pub fn write(count: u64, input: impl Fn(&[Command]) -> Vec<u8>) {
     );
 }
 
-/// Writes inputs that do not come from a program.
+/// Writes the given inputs, which are not derived from generated etcd commands.
 pub fn write_all(inputs: impl IntoIterator<Item = Vec<u8>>) {
     let Some(directory) = std::env::var_os(SEEDS_VARIABLE).map(PathBuf::from) else { return };
     fs::create_dir_all(&directory).expect("the corpus directory");
@@ -31,7 +31,7 @@ pub fn write_all(inputs: impl IntoIterator<Item = Vec<u8>>) {
     }
 }
 
-/// Builds a batch from a program's puts and lease grants. Each put gets a distinct key.
+/// Builds a batch from the puts and lease grants among these commands. Each put gets a distinct key.
 pub fn batch(program: &[Command]) -> Batch {
     let mut batch = Batch {
         term: 2,

@@ -1,4 +1,5 @@
-//! Measures what continuous backups and the local history cost a busy controller, and how long a restore and a drill take.
+//! Measures how much continuous backups and the local history slow a busy controller down. It also times a restore and a drill
+//! (a test restore).
 
 mod moves;
 
@@ -34,7 +35,7 @@ pub struct Backup {
     pub upstream: PathBuf,
 }
 
-/// The kind of copy of the datastore's changes that a controller keeps in addition to the datastore itself.
+/// The way in which a controller saves the datastore's changes outside of the datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Keeping {
     Nothing,
@@ -142,7 +143,7 @@ impl Backup {
         Ok(Controller { running, connections: socket.connect_many(8).await? })
     }
 
-    /// Waits until the backup target has this revision, and returns the archive from which the revision can be restored.
+    /// Waits until the backup target has this revision. Returns the archive that a restore to this revision would start from.
     async fn wait_for_revision(&self, dir: &Path, revision: i64) -> Result<Value> {
         let found = until(|| {
             let listed = self.command(dir, &["backup", "list", "-o", "json"]).output().ok()?;

@@ -56,7 +56,7 @@ struct Target {
     /// HTTP/2 connections that the clients share
     #[arg(long, default_value_t = 8)]
     connections: usize,
-    /// Server process on this machine whose CPU time, memory and device writes are read
+    /// Process id of a server on this machine. Its CPU time, memory and disk writes are measured
     #[arg(long)]
     pid: Option<u32>,
     /// Seconds to measure
@@ -76,7 +76,7 @@ enum Workload {
     Create,
     /// The transactions with which kube-apiserver updates an object, on 4 hot keys per client
     Update,
-    /// Updates of the keys that `fill` has put, in a random order, with a compaction as often as --compact-every says
+    /// Updates of the keys that `fill` has put, in a random order, with regular compactions (see --compact-every)
     Churn,
     Put,
     /// Linearizable gets of the keys that `fill` has put
@@ -109,7 +109,7 @@ struct Load {
     /// Seconds before measuring starts
     #[arg(long, default_value = "1", value_parser = seconds)]
     warm_up: Duration,
-    /// Updates of all clients together between two compactions (churn)
+    /// Number of updates between two compactions, counted over all clients (churn)
     #[arg(long, default_value_t = 350_000)]
     compact_every: u64,
     /// Keys that `fill` has put (churn, get, count, list-all, list-pages, list-stream)
@@ -118,7 +118,7 @@ struct Load {
     /// Keys in a page (list, list-pages)
     #[arg(long, default_value_t = 500)]
     limit: i64,
-    /// Number of the first key (create, put). Give a different number to run the load on the same server again
+    /// Number of the first key (create, put). To repeat the load on the same server, use a different number
     #[arg(long, default_value_t = 0)]
     first: u64,
 }

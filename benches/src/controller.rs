@@ -1,8 +1,8 @@
 //! Measures a whole controller: the time from the exec of `k0s` to a ready API, and its memory.
 //!
-//! The comparison is with the minimum that any k0s on etcd has to start: a real etcd, then kube-apiserver. That kube-apiserver
-//! gets the same arguments as ours (read from `/proc`), except for the datastore's address. It finds its certificates and keys
-//! already in place, so our k0s is measured both with them in place (after `--init-only`) and on its very first start.
+//! The baseline is the minimum that any k0s on etcd has to start: a real etcd, then kube-apiserver. That kube-apiserver gets the
+//! same arguments as ours (read from `/proc`), except for the datastore's address. The baseline's certificates and keys already
+//! exist when it starts. So our k0s is measured twice: with existing keys (after `--init-only`), and on its very first start.
 //! The API is ready when `/readyz` answers ok to curl with the administrator's certificate.
 
 use std::fs;
@@ -81,8 +81,8 @@ impl Controller {
         Ok(vec![(Kind::Ours, ours), (Kind::Raft, raft), (Kind::Etcd, peer)])
     }
 
-    /// Runs a datastore with only kube-apiserver. Measures the time from the datastore's exec to a ready API, and the resources
-    /// that the datastore uses for many objects.
+    /// Runs a datastore with only kube-apiserver. Measures the time from the datastore's exec to a ready API, and the datastore's
+    /// resource usage while it serves many objects.
     async fn on(
         &self,
         kind: Kind,
@@ -196,7 +196,7 @@ impl Readyz {
     }
 }
 
-/// Arguments of the process below `ancestor` whose executable is called `name`.
+/// Returns the arguments of the descendant of `ancestor` whose executable is called `name`.
 fn descendant_arguments(ancestor: u32, name: &str) -> Result<Vec<String>> {
     for entry in fs::read_dir("/proc")? {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {

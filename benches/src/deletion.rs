@@ -1,4 +1,5 @@
-//! Measures the longest wait of a writer while another client removes many keys at once, by range or by revoking their lease.
+//! Measures the longest wait of a writer while another client removes many keys at once. That client either deletes a range, or
+//! revokes the keys' lease.
 
 use std::pin::pin;
 use std::time::Duration;

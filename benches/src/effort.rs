@@ -38,7 +38,7 @@ impl Effort {
         Plan { pace: Pace::Closed, warm_up: self.warm_up, duration: self.duration }
     }
 
-    /// A short plan, for experiments whose results vary little and which would otherwise take most of a run's time.
+    /// Returns a short measuring plan. It is for slow experiments whose results vary little, which would otherwise dominate a run.
     pub fn brief(&self) -> Plan {
         Plan { pace: Pace::Closed, warm_up: self.warm_up / 4, duration: self.duration / 4 }
     }

@@ -26,7 +26,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower_service::Service;
 
-/// Receive window of a stream and of a connection. Large enough that flow control is never what limits a list.
+/// HTTP/2 flow-control window of a stream and of a connection. It is large enough that flow control never slows a list down.
 const WINDOW_BYTES: u32 = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -112,7 +112,7 @@ async fn receive(
     }
 }
 
-/// Puts values that carry the time of the call.
+/// A writer whose values contain the time at which they were sent.
 struct Stamped {
     kv: Kv,
     key: Bytes,

@@ -22,7 +22,7 @@ pub enum Metric {
     ChurnP99,
     ChurnWorst,
     ChurnWritten,
-    /// Longest wait of a writer while many keys are deleted by range, and (next variant) while their lease is revoked.
+    /// Longest wait of a writer while a range of many keys is deleted. The next variant is the same for a revoked lease.
     DeleteWorst,
     RevokeWorst,
     GetThroughput,
@@ -54,7 +54,8 @@ pub enum Metric {
     GroupCreateThroughput,
     GroupCreateP99,
     GroupCreateCpu,
-    /// Time from killing the leader to the next commit, and (next variant) to the answer to a write that was sent in between.
+    /// Time from killing the leader to the next commit. The next variant is the time until a write that was sent right after the
+    /// kill is answered.
     FirstCommit,
     HeldWrite,
     KeepAliveThroughput,
@@ -77,7 +78,7 @@ pub enum Metric {
     ColdStart,
     ControllerRss,
     BinarySize,
-    /// Time until `/readyz` succeeds when certificates and keys are already in place, as they are for the server that we compare with.
+    /// Time until `/readyz` succeeds if the certificates and keys already exist. They also exist for the server that we compare with.
     ReadyzAfter,
     /// Time until `/readyz` succeeds on the first start, in an empty directory.
     FirstReadyzAfter,
@@ -179,8 +180,8 @@ impl Row {
 use Against::{Absolute, Figure, Peer};
 use Kind::{Etcd, Kine};
 
-/// The most ambitious target (moonshot) of row 28 is an idle CPU of 0.01 %, written as the ratio to etcd's 0.35 %. Row 36
-/// compares with upstream k0s, including its API server and etcd.
+/// The most ambitious target (moonshot) of row 28 is an idle CPU usage of 0.01 %. It is written as a ratio to etcd's 0.35 %.
+/// Row 36 compares with upstream k0s, including its API server and etcd.
 const ROWS: &[Row] = &[
     row(
         7,

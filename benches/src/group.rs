@@ -1,7 +1,7 @@
-//! Three members on one machine: the memory of each, what a write costs all of them together, and how long writes wait when the
-//! leader is killed.
+//! Measures three members on one machine: their memory, their total cost of a write, and how long writes wait when the leader
+//! is killed.
 //!
-//! Clients use all members, as the kube-apiservers of a cluster do, and share the cores with them.
+//! Clients use all members, as the kube-apiservers of a cluster do. Clients and members share the same cores.
 
 use std::path::Path;
 use std::time::Duration;
@@ -83,8 +83,8 @@ async fn create(connections: &[Connection], prefix: &str, duration: Duration) ->
     Ok(load::run(plan, None, (0..CLIENTS).map(create).collect()).await?.flawless()?)
 }
 
-/// Kills the leader and returns two times: until a client that keeps retrying gets a write committed, and until a single
-/// write that was sent right after the kill is answered.
+/// Kills the leader and returns two durations. The first ends when a retrying client gets a write committed. The second ends
+/// when the server answers a single write that was sent right after the kill.
 async fn lose_leader(mut members: Vec<Server>) -> Result<(Duration, Duration)> {
     let mut leader = take_leader(&mut members).await?;
     let (one, other) = (members[0].endpoint.connect().await?, members[1].endpoint.connect().await?);

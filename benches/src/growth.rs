@@ -1,4 +1,4 @@
-//! One store that grows: the cost of a write, of a snapshot, of a restart and of catching up at each size.
+//! Grows one store, and measures at each size the cost of a write, a snapshot, a restart and a follower's catching up.
 
 use std::path::Path;
 use std::time::Duration;

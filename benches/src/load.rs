@@ -55,7 +55,7 @@ pub struct Outcome {
     pub latency: Histogram<u64>,
     /// Usage of the server during the measuring window.
     pub usage: Option<Usage>,
-    /// CPU time of this process during the same window. If it is near a whole core, the client has limited the result.
+    /// CPU time of the load generator during the same window. If it is near a whole core, the generator was the bottleneck.
     pub client_cpu: Duration,
 }
 
@@ -147,7 +147,7 @@ async fn wait_until(due: Instant) {
     }
 }
 
-/// Runs all callers to the end of the plan.
+/// Runs all callers until the duration in the plan has passed.
 pub async fn run<C: Caller>(
     plan: Plan,
     server: Option<Process>,

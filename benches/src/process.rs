@@ -3,9 +3,9 @@
 //! CPU time comes from the process's CPU clock, in nanoseconds. `/proc/<pid>/stat` counts in ticks of 10 ms, which is too coarse
 //! for an idle server. Memory comes from `/proc/<pid>/smaps_rollup` and `status`.
 //!
-//! Written bytes are counted on the block device that holds the process's working directory, so nothing else may write to that
-//! device meanwhile. `write_bytes` of `/proc/<pid>/io` is too high: it counts a whole folio (several pages) whenever a part of
-//! the folio is written. For a log, that is up to three times the bytes that the device receives.
+//! Written bytes are counted on the block device that holds the process's working directory. So nothing else may write to that
+//! device during a measurement. `write_bytes` of `/proc/<pid>/io` is too high: it counts a whole folio (several pages) whenever
+//! a part of the folio is written. For a log, that is up to three times the bytes that the device receives.
 
 use std::fs;
 use std::io;
@@ -129,7 +129,7 @@ pub fn cpu_below(pid: u32) -> Result<Duration, ProcessError> {
     let children = fs::read_to_string(&path).map_err(|source| ProcessError::Read { path, source })?;
     let mut cpu = Duration::ZERO;
     for child in children.split_whitespace().filter_map(|child| child.parse().ok()) {
-        // A child that has exited meanwhile used little CPU time, so it counts as zero.
+        // A child that has exited since it was listed has used little CPU time, so count it as zero.
         cpu += Process { pid: child }.cpu().unwrap_or_default() + cpu_below(child).unwrap_or_default();
     }
     Ok(cpu)

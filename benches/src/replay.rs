@@ -37,7 +37,7 @@ struct Meter {
     latency: RefCell<Histogram<u64>>,
     /// Bytes of keys and values, sent and received.
     traffic_bytes: Cell<u64>,
-    /// Revision of the newest change of a node's lease that was acknowledged.
+    /// Revision of the newest acknowledged write to a node's Lease object.
     lease_revision: Cell<i64>,
 }
 

@@ -1,11 +1,11 @@
-//! Medians of a suite's samples beside the goals, as Markdown for people and CSV for other programs.
+//! Reports the medians of a suite's samples beside the goals, as Markdown for people and as CSV for other programs.
 //!
-//! A ratio is the median of the rounds' own ratios: a shared machine may be twice as fast a minute later, so only values of the same round
-//! are compared.
+//! Only values of the same round are compared, because a shared machine may be twice as fast a minute later. So a ratio is computed
+//! for each round, and the report shows the median of these ratios.
 //!
 //! The ratio alone decides whether a goal is met, near or missed. Rows that were not measured are left out.
 //!
-//! [`page`] writes the figures of the manual, which names no goals.
+//! [`page`] writes the figures of the manual. The manual does not mention the goals.
 
 mod chart;
 pub mod page;
@@ -68,7 +68,7 @@ impl Report {
         table
     }
 
-    /// True if the load generator used its whole core in some run, so that throughputs may be lower bounds.
+    /// True if the load generator used its whole core in some run. The servers may then be faster than the measured throughputs.
     pub fn client_saturated(&self) -> bool {
         self.client_saturated
     }

@@ -1,7 +1,7 @@
 //! The requests of the experiments, in exactly the form in which kube-apiserver sends them.
 //!
-//! Each type is a [`Caller`]: one client that sends one kind of request, and checks that the answer is the expected one (a
-//! lost race or an empty list would be fast for the wrong reason).
+//! Each type is a [`Caller`]: one client that sends one kind of request. The client checks each answer, because a failed
+//! transaction or an empty list would be fast for the wrong reason.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,7 +32,7 @@ const RANGE_RESPONSE_HEADER: u32 = 1;
 const RANGE_RESPONSE_KVS: u32 = 2;
 const RANGE_RESPONSE_MORE: u32 = 3;
 
-/// The first key after all those that start with `prefix`.
+/// Returns the end of the key range that covers all keys with this prefix.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -236,7 +236,8 @@ pub struct Get {
     pub next: u64,
 }
 
-/// The distance between two successive gets. It is a prime, so every key is visited as long as there are fewer keys than this number.
+/// The distance between the key numbers of two successive gets. It is a prime, so all keys are visited if there are fewer keys
+/// than this number.
 const GET_STEP: u64 = 7_919;
 
 impl Caller for Get {

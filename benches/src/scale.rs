@@ -49,7 +49,7 @@ pub struct Scale {
     /// Each run makes a directory below this one, and removes it if the run passes.
     pub work_dir: PathBuf,
     pub storage: Storage,
-    /// A datastore in processes of its own, in place of `storage`.
+    /// An external datastore, which runs in its own processes. It is used instead of `storage`.
     pub external: Option<Program>,
     pub nodes: NonZeroU32,
     pub pods: NonZeroU32,
@@ -87,7 +87,7 @@ impl Scale {
         let mut cluster = Cluster::start(self, dir).await?;
         let checked = async {
             let outcome = self.exercise(&mut cluster).await;
-            // A process that ended is the likely cause of whatever else failed, so it is named first.
+            // If a process has exited, report that first, because it is the likely cause of any other failure.
             match (outcome, cluster.check().await) {
                 (Err(error), Err(cause)) if error.to_string() != cause.to_string() => {
                     Err(error.context(cause))

@@ -89,7 +89,7 @@ impl Scenario {
     ];
 
     /// True if the server and the load generator share their cores. Comparisons with the Go kine need this, because on one core its
-    /// writers cannot contend for SQLite's lock. Scenarios in which a database server also needs a core need it too.
+    /// writers cannot contend for SQLite's lock. Scenarios with a database server need it too, because that server also uses a core.
     pub fn shares_cores(self) -> bool {
         matches!(self, Self::SharedWrite | Self::Postgres | Self::Mariadb | Self::Group)
     }
@@ -502,7 +502,7 @@ pub(crate) fn allocated_bytes(dir: &Path) -> Result<u64> {
         bytes += match entry.metadata() {
             Ok(found) if found.is_dir() => allocated_bytes(&entry.path())?,
             Ok(found) => found.blocks() * BLOCK_BYTES,
-            // The server has removed the file meanwhile.
+            // The server has removed the file since the directory was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => 0,
             Err(error) => return Err(error.into()),
         };

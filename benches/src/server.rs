@@ -47,7 +47,8 @@ impl Kind {
         }
     }
 
-    /// The Go kine adds its default SQLite parameters only if it is given no path. Without these parameters it does not even use a WAL.
+    /// Returns the SQLite parameters for the endpoint. The Go kine adds its default parameters only if it is given no path, and
+    /// without them it does not even use a WAL.
     fn sqlite_parameters(self) -> &'static str {
         match self {
             Self::Kine => {
@@ -117,7 +118,7 @@ pub struct Server {
     followers: Vec<Server>,
     pub endpoint: Endpoint,
     exec: Instant,
-    /// Time from exec to the first linearizable read that was answered.
+    /// Time from the exec until the server first answered a linearizable read.
     pub ready_after: Duration,
 }
 

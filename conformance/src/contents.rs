@@ -1,9 +1,9 @@
-//! Everything that clients can read from a kine, as text: all keys now and at the compact revision, and every change
-//! since then.
+//! Describes as text everything that clients can read from a kine: the current keys, the keys at the compact revision, and every
+//! change since the compact revision.
 //!
-//! The text from a Go kine before it is killed must equal the text from our server after it has taken over the database. Only
-//! requests that every kine release answers are used. The text omits what some releases do not store: versions, the order of a
-//! list, and all fields of a previous key-value except its value and revision.
+//! Our server takes over the database of a killed Go kine, and must then produce the same text as the Go kine did. Only requests
+//! that every kine release answers are used. The text omits what some releases do not store: versions, the order of a list, and
+//! all fields of a previous key-value except its value and revision.
 
 use std::fmt::Write as _;
 

@@ -15,7 +15,7 @@ use crate::session::Session;
 /// Number of commands that each server runs before the answers are compared.
 const STRETCH: usize = 100;
 
-/// The placeholder that is used as the answer of a server whose process has exited by itself.
+/// If a server's process has exited by itself, this text stands in for its answer.
 const GONE: &str = "the server has ended";
 
 pub struct Difference {

@@ -3,10 +3,10 @@
 //! The same seed gives the same program. A program avoids answers that are not deterministic in etcd itself:
 //!
 //! - It has at most twelve keys, because Go's sort is stable only for up to twelve elements.
-//! - Its leases outlive it, and have different times to live.
+//! - Its leases do not expire while it runs, and they have different times to live.
 //! - Its compactions are physical, because a hash includes rows that a background compaction has not reached yet.
 //! - Every watch that starts at a future revision has a stream of its own.
-//! - Leases whose ids the server picks get no keys, because the id is part of the hash.
+//! - If the server picks a lease's id, no key is attached to that lease, because the id would become part of the hash.
 
 mod random;
 
@@ -21,7 +21,7 @@ use self::random::Random;
 use crate::command::{AuthCommand, Command, StreamCommand};
 use crate::symbol;
 
-/// The relative weight with which each kind of command is chosen. A kind with weight 0 is never chosen.
+/// How often each kind of command is generated, relative to the other kinds. A kind with the value 0 is never generated.
 #[derive(Clone, Debug)]
 pub struct Weights {
     pub range: u32,
@@ -62,7 +62,7 @@ impl Default for Weights {
 }
 
 impl Weights {
-    /// The weight called `name`, for the command line.
+    /// Returns the relative frequency (weight) of the kind of command with this name, for the command line.
     pub fn named(&mut self, name: &str) -> Option<&mut u32> {
         Some(match name {
             "range" => &mut self.range,
@@ -99,8 +99,8 @@ pub struct Generator {
     weights: Weights,
     /// Number of streams opened so far for watches at future revisions. Each has one watch and its own name.
     future_streams: u32,
-    /// Number of leases so far whose id the server picked. Their times to live differ, so the order in which they are
-    /// listed does not depend on timing.
+    /// Number of leases so far for which the server has picked the id. Each gets a different time to live, so that their order in a
+    /// list does not depend on timing.
     picked_leases: i64,
 }
 
@@ -168,9 +168,9 @@ impl Generator {
         program.push(command);
     }
 
-    /// Generates a `RangeStream` request. It never has a sort target without a sort order. etcd refuses to stream in
-    /// a non-default order, but it accepts that combination. It then continues after whichever key it sent last, and
-    /// counts the remaining keys from there.
+    /// Generates a `RangeStream` request. The request never has a sort target without a sort order, because etcd mishandles that
+    /// combination. etcd should refuse it like any other non-default order. Instead etcd continues after whichever key it sent last,
+    /// and counts the remaining keys from there.
     fn range_stream(&mut self) -> RangeRequest {
         let mut request = self.random.range(0);
         if request.sort_order == 0 {

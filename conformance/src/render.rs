@@ -1,5 +1,5 @@
-//! Turns answers into text, with all their fields. A value that the server chooses by itself is compared with its
-//! earlier choices, and shown as a name.
+//! Turns answers into text, with all their fields. Some values are chosen by the server itself. Such a value is compared with the
+//! values that the server chose earlier, and is shown as a placeholder name.
 //!
 //! These fields, and no others, are shown as names: cluster and member ids, raft terms and indexes, database sizes and
 //! whole-file hashes, lease ids that the server picked, remaining lease times, the order of alarms and of a lease's keys (etcd
@@ -25,7 +25,7 @@ const VALUE_SHOWN_MAX: usize = 256;
 pub struct Names {
     pub cluster_id: u64,
     pub member_id: u64,
-    /// The other members of a group. Any of them may be the leader instead of the member under test. Member lists omit them.
+    /// The ids of the group's other members. One of them may be the leader. They are left out when a member list is shown.
     pub others: Vec<u64>,
     /// Lease ids, in the order they were granted; shown as `#1`, `#2`, ...
     pub leases: Vec<i64>,

@@ -373,7 +373,8 @@ impl Session {
         stream.watch(request, &self.names).await
     }
 
-    /// Waits until every stream has delivered its outstanding events. Returns the names of the streams that cannot be waited for.
+    /// Waits until every stream has delivered its outstanding events. Returns the names of the streams for which such a wait is
+    /// not possible.
     async fn catch_up(&mut self) -> Result<BTreeSet<String>> {
         let mut waiting = BTreeSet::new();
         for (name, stream) in &mut self.streams {

@@ -58,7 +58,7 @@ use random::Random;
 pub use storage::Storage;
 use watches::Watcher;
 
-/// The minimum size of the store. With fewer keys, the long sequences of adjacent keys that are written and deleted would not fit.
+/// The minimum number of keys. The test writes and deletes long sequences of adjacent keys, which would not fit into a smaller store.
 const KEYS_MIN: usize = 1000;
 /// Shortest time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
@@ -69,7 +69,7 @@ pub struct Config {
     /// Number of members: 1, or also 3 for raft and etcd.
     pub members: usize,
     pub seed: u64,
-    /// Number of keys that the store grows to, again and again.
+    /// Number of keys in the full store. The store grows to this size repeatedly.
     pub keys: usize,
     /// Approximate total size of the values when the store has `keys` keys.
     pub bytes: u64,

@@ -1,8 +1,11 @@
 //! Watch streams of one session: opening, reading in order, and waiting until there is nothing more to read.
 //!
-//! Every response is first checked against the guarantees of a watch: events come in revision order and never twice, all events
-//! of one revision are in one response unless it is fragmented, no header has an older revision than its events, and no progress
-//! answer is ahead of later events. Each violation becomes a line of the output.
+//! Every response is first checked against the guarantees of a watch. Each violation becomes a line of the output.
+//!
+//! - Events come in revision order, and never twice.
+//! - All events of one revision are in one response, unless the response is fragmented.
+//! - No header has an older revision than its events.
+//! - After a progress answer, no event comes whose revision that answer has already covered.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,7 +24,7 @@ use tonic::{Request, Status};
 
 use crate::render::{self, Names};
 
-/// Time after which the output says that there is no answer.
+/// Time to wait for an answer. After this time, the output says that there was no answer.
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
 /// etcd drops a progress request while a watch is behind, so the request is repeated at this interval.
 const PROGRESS_RETRY: Duration = Duration::from_millis(30);
@@ -37,7 +40,7 @@ pub struct Stream {
     watches: BTreeMap<i64, Watch>,
     /// The highest revision in any progress answer for the whole stream since the last watch was created.
     promised: i64,
-    /// Number of progress requests that were sent since the last watch was created, and that the server has dropped or not answered yet.
+    /// Number of unanswered progress requests since the last watch was created. The server may have dropped some of them.
     unanswered: usize,
     /// Unanswered progress requests from before the last watch was created. Their answers say nothing about that watch.
     stale: usize,
@@ -51,8 +54,8 @@ pub struct Stream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caught {
     Up,
-    /// A watch of the stream starts at a future revision, so the server answers no progress request. It then depends on timing which
-    /// events the other watches have delivered so far.
+    /// One watch of the stream starts at a future revision, so the server answers no progress request. It is then unknown whether
+    /// the other watches have delivered all their events.
     WaitsForTheFuture,
 }
 
@@ -115,7 +118,7 @@ impl Stream {
         self.requests.send(request).await.context("the stream is closed")
     }
 
-    /// Creates a watch and shows its confirmation. Responses that arrive for other watches meanwhile are kept for later.
+    /// Creates a watch and shows its confirmation. Responses for other watches that arrive before the confirmation are kept for later.
     pub async fn watch(&mut self, request: WatchCreateRequest, names: &Names) -> Result<String> {
         let start_revision = request.start_revision;
         let mut watch = Watch {
@@ -224,8 +227,8 @@ impl Stream {
         Ok(Caught::Up)
     }
 
-    /// Cancels the compacted watches. etcd keeps such a watch registered until the client cancels it, and answers no
-    /// progress request meanwhile.
+    /// Cancels the watches whose revision was compacted. etcd keeps such a watch registered until the client cancels it, and until
+    /// then it answers no progress request.
     async fn drop_compacted(&mut self) -> Result<()> {
         while let Some(id) = self.watches.iter().find(|(_, watch)| watch.compacted).map(|(id, _)| *id) {
             self.watches.remove(&id);
@@ -311,8 +314,8 @@ impl Stream {
         watch.in_fragments = response.fragment;
     }
 
-    /// Progress answers come in the order of their requests. So once an answer has a revision above `created_at`, no answer to a
-    /// request from before the last watch can follow.
+    /// Progress answers come in the order of their requests. So once an answer has a revision above `created_at`, all later answers
+    /// belong to requests that were sent after the last watch was created.
     fn check_progress(&mut self, revision: i64) {
         if self.stale > 0 && revision <= self.created_at {
             self.stale -= 1;

@@ -81,7 +81,7 @@ pub struct Suite {
     pub passing: usize,
 }
 
-/// Maps each test or subtest (`Test/part`) that does not run to the reason.
+/// Maps each excluded test or subtest (`Test/part`) to the reason for its exclusion.
 pub type Excluded = BTreeMap<&'static str, &'static str>;
 
 /// Results of a binary's tests.
@@ -100,7 +100,7 @@ pub struct Outcome {
 pub struct Bench {
     dir: TempDir,
     upstream: PathBuf,
-    /// Tests whose clusters have more members skip themselves.
+    /// A test skips itself if its cluster needs more members than this.
     pub members_max: usize,
 }
 
@@ -150,8 +150,8 @@ impl Suite {
     }
 
     /// Returns the tests that cannot pass. In `excluded.txt`, a line `# reason` precedes the tests that it applies to. A reason
-    /// that begins with `# any:` applies to every server in a separate process: the tests need access to the server's memory, or
-    /// upstream's etcd fails them too. The other reasons apply only to our server.
+    /// that begins with `# any:` applies to every server that runs in a separate process. Such tests need access to the server's
+    /// memory, or they also fail on upstream's etcd. The other reasons apply only to our server.
     pub fn excluded(&self, server_is_etcd: bool) -> Excluded {
         let mut excluded = Excluded::new();
         let mut reason = "";

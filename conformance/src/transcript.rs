@@ -2,8 +2,8 @@
 //!
 //! Each file is run on a fresh server. A line that starts with `>` is a command, `#` starts a comment, and `@server` sets
 //! options. The lines after a command, up to the next blank line, are its answer. `outcome COMMAND` shows only whether the
-//! command failed, for answers that depend on the size of the database. Where our server differs on purpose, etcd's answer is
-//! followed by `@ours because <reason>` and our answer. `UPDATE_TRANSCRIPTS=1` writes etcd's answers into the file.
+//! command failed. Use it if the answer depends on the size of the database. Where our server differs on purpose, etcd's answer
+//! is followed by `@ours because <reason>` and our answer. `UPDATE_TRANSCRIPTS=1` writes etcd's answers into the file.
 
 use std::fmt::Write as _;
 use std::fs;

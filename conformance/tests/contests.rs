@@ -1,4 +1,4 @@
-//! The services Lock and Election: which client gets the lock or leads, in which order, and which keys remain.
+//! Tests the Lock and Election services: which client gets the lock or the leadership, in which order, and which keys remain.
 
 use bytes::Bytes;
 use proto::etcdserverpb::kv_client::KvClient;
@@ -173,7 +173,7 @@ async fn elections(client: &Client) {
 
     client.proclaim(Some(leader.clone()), "uno").await.unwrap();
     assert_eq!(next(&mut leaders).await, "uno");
-    // A campaign with the same lease and another value acts as a proclamation.
+    // A second `Campaign` with the same lease and another value has the same effect as `Proclaim`.
     let again = soon(client.campaign(1, "eins")).await.unwrap();
     assert_eq!(again.leader.unwrap().rev, leader.rev);
     assert_eq!(next(&mut leaders).await, "eins");

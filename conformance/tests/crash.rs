@@ -1,9 +1,9 @@
-//! Kills and power cuts under load: no acknowledged write is lost or half visible, no revision is
-//! used twice, and a watch that resumes where it was cut off misses nothing and sees nothing twice.
+//! Tests kills and power cuts under load. No acknowledged write may be lost or half visible, and no revision may be used twice.
+//! A resumed watch must miss nothing and see nothing twice.
 //!
 //! Every write is one transaction by one of several writers. It puts two watched keys, so every revision has exactly two events
-//! and identifies its writer. It also puts unwatched keys, so that the index grows enough for images of it to be written. The
-//! server is killed after a seeded number of acknowledgements, while other writes are in flight.
+//! and identifies its writer. It also puts unwatched keys, so that the key index grows enough for the server to save it to disk.
+//! The server is killed while writes are in flight, after a number of acknowledgements that the seed determines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use tokio::sync::{Notify, mpsc};
 use tonic::transport::Channel;
 
 const WRITERS: usize = 8;
-/// Number of unwatched keys that each write puts, so that an image of the index is written every few rounds.
+/// Number of unwatched keys that each write puts, so that the server saves its key index to disk every few rounds.
 const BESIDE: usize = 14;
 
 /// Identifies a write by its writer and its sequence number for that writer.
@@ -86,7 +86,7 @@ fn number(value: &Bytes) -> u64 {
     std::str::from_utf8(value).unwrap().parse().unwrap()
 }
 
-/// Reads events from `next` on until the server is gone or `upto` is reached.
+/// Reads events, starting at the revision `next`, until the server is gone or the revision `upto` is reached.
 async fn watch(channel: Channel, next: i64, upto: Option<i64>) -> BTreeMap<i64, Write> {
     let (requests, sent) = mpsc::channel(1);
     let create = WatchCreateRequest {

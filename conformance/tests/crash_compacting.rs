@@ -1,10 +1,10 @@
-//! Kills under writes, deletions and compactions: the stored keys are those that a resumed watch has reported, with all
-//! revisions and versions, and every previous value is right.
+//! Kills the server during writes, deletions and compactions. Afterwards the stored keys must match what a resumed watch has
+//! reported, including all revisions and versions. Every previous value in the events must be right too.
 //!
-//! Each writer has a pair of keys and a ring of keys. Write `n` is a transaction that sets the pair to `n`, and either puts many
-//! keys of the ring or deletes the ring, on condition that the pair is as the writer left it. Each write makes one revision, so
-//! the watch must see every revision, each with exactly the events of one write. In contrast, `crash.rs` only puts, and checks
-//! the whole history.
+//! Each writer has a pair of keys, and a set of keys that it uses in rotation (a ring). Write `n` is a transaction that sets the
+//! pair to `n`. It also either puts many keys of the ring, or deletes the whole ring. Its condition is that the pair has not
+//! changed since the writer's last write. Each write makes one revision, so the watch must see every revision, each with exactly
+//! the events of one write. In contrast, `crash.rs` only puts, and checks the whole history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,13 +33,14 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 const WRITERS: usize = 6;
-/// A write puts `RING` of the `RING_KEYS` keys of a ring. That adds enough rows for the server to save an image
-/// of its index every few rounds.
+/// A write puts `RING` of the `RING_KEYS` keys that its writer uses in rotation. That adds enough rows for the server to save
+/// its key index to disk every few rounds.
 const RING: u64 = 20;
 const RING_KEYS: u64 = 30;
-/// Number of revisions that the watch sees before a kill, chosen by the seed. Kills hit both just-started and busy servers.
+/// Number of revisions that the watch sees before a kill. The seed picks a number in this range, so that both busy and newly
+/// started servers are killed.
 const LOAD_REVISIONS: std::ops::Range<i64> = 1..300;
-/// Distance in revisions that the compaction keeps behind the watch, so that a resumed watch is never compacted away.
+/// Compactions stay this many revisions behind the watch, so that the revision at which a watch resumes is never compacted.
 const COMPACTION_DISTANCE: i64 = 50;
 const COMPACTION_EVERY: Duration = Duration::from_millis(20);
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(20);

@@ -1,5 +1,5 @@
 //! Runs random programs on a real etcd and on our server, and compares every answer. To shrink a failing program, run the
-//! `differential` binary with the seed that the failure names. That binary also does longer runs, and takes other weights.
+//! `differential` binary with the seed that the failure names. That binary can also run longer, and with another mix of commands.
 
 use conformance::differential;
 use conformance::generate::{Generator, Weights};

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 /// Time limit for a client program. It is far longer than the half minute that the slowest program takes.
 const DEADLINE: Duration = Duration::from_secs(300);
 
-/// Runs a program to its end. When the program prints the line "kill", this kills and restarts the server, and then answers.
+/// Runs a program to its end. Whenever the program prints the line "kill", this function kills and restarts the server, and then
+/// tells the program to continue.
 async fn run(command: &mut Command, server: &mut Server) -> String {
     let mut program = command
         .stdin(Stdio::piped())

@@ -1,5 +1,5 @@
-//! Tests a store with more than 2^20 rows. That number limits both one round of removing compacted rows (a sweep), and one pass
-//! over the index that measures the size of a snapshot.
+//! Tests a store with more than 2^20 rows. Two tasks handle at most that many rows at a time: the removal of compacted rows (a
+//! sweep), and the pass over the index that measures the size of a snapshot.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ async fn compacts_without_a_writer(flavor: Flavor) {
     }
     let full = maintenance.status(StatusRequest {}).await.unwrap().into_inner().db_size;
 
-    // The server ends the stream with an error unless it has sent exactly the rows that it has planned to send.
+    // The server counts the snapshot's rows in advance. If it then sends a different number, it ends the stream with an error.
     let mut snapshot = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     let mut bytes = 0;
     while let Some(piece) = timeout(ANSWER_MAX, snapshot.message()).await.unwrap().unwrap() {

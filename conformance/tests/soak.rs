@@ -1,5 +1,5 @@
-//! One round of the soak test on every storage, with enough keys for an index of three levels. `cargo xtask soak` runs it at full size,
-//! and repeats a failure with the flags that its message names.
+//! Runs one round of the soak test on every storage, with enough keys for an index of three levels. `cargo xtask soak` runs the
+//! test at full size. To reproduce a failure, give that command the flags from the failure's message.
 
 use conformance::soak::{self, Config, Count, Length, Storage};
 

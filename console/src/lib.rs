@@ -1,4 +1,4 @@
-//! Writes to a console that nobody may be reading. A stopped terminal or a full pipe blocks every write.
+//! Writes to a console without blocking, even if nobody reads it. A stopped terminal or a full pipe would block every write.
 //!
 //! [`Queue`] buffers log lines, and a thread writes them to the console in order. Invariant: logging never waits. When
 //! [`LINES_MAX`] lines are queued, further lines are dropped, and their number is logged as soon as the console is read again.

@@ -10,13 +10,15 @@
 //!   named-files/               other files that the configuration names; see `named`
 //! ```
 //! `take` writes an archive while the controller runs, `restore` puts an archive into a data directory, and `unpack` extracts
-//! it without trusting its content. `replace` restores over a stopped cluster, and `replaced` keeps that cluster's old data.
-//! `k0s backup` and `k0s restore` call these modules.
+//! an archive without trusting its content. `replace` restores over a stopped cluster, and `replaced` keeps that cluster's old
+//! data. `k0s backup` and `k0s restore` call these modules.
 //!
 //! With `spec.backup`, the `scheduler` writes backups to a `target` (a directory or a bucket), if the cluster has `ownership`
-//! of it. A *series* is the set of files that one process writes in one `term`: the `archiver` uploads archives, and the
-//! `recorder` and `files` upload the changes between them. To read a target, a command lists it as a `catalog`, orders each
-//! cluster's series as a `lineage`, chooses a `route` to the wanted state, and downloads the files with a `reader`.
+//! of it. A *series* is the set of files that one process writes in one uninterrupted period (a `term`). The `archiver` uploads
+//! archives, and the `recorder` and `files` upload the changes between the archives.
+//!
+//! A command reads a target in four steps. It lists the files (`catalog`), puts each cluster's series in order (`lineage`),
+//! chooses the files for the wanted state (`route`), and downloads them (`reader`).
 
 mod archiver;
 pub(crate) mod catalog;
@@ -80,7 +82,7 @@ pub(crate) const KEYS: &str = "pki";
 const SHARED: [&str; 4] = ["manifests", "images", "helmhome", "charts"];
 /// Directories whose changes are uploaded between two archives.
 const CHANGING: [&str; 3] = [KEYS, "manifests", "charts"];
-/// The name of a marker file. If a restore's data may be newer than its files, the restore leaves the marker in each stack (a
-/// directory in `manifests`), and in `helmhome` for the charts. While the marker exists, k0s does not change the objects of that
-/// stack or those charts. The marker is removed when the objects agree with the files.
+/// The name of a marker file. A restore leaves the marker if the restored data may be newer than the restored files. It goes into
+/// each directory in `manifests`, and into `helmhome` for the charts. While the marker exists, k0s does not change the objects of
+/// those manifests or charts. The marker is removed when the objects agree with the files.
 pub(crate) const UNCONFIRMED: &str = ".restored";

@@ -73,7 +73,7 @@ use ::worker::host::logs::{self as log, Console};
 use ::worker::host::paths::{self, PathChoices};
 
 /// Flags for which an empty value means the default, because scripts pass an empty value when a variable is unset. `--data-dir`
-/// is not among them, because `k0s reset` would then delete the default directory.
+/// is not in this list, because `k0s reset` with an empty value would then delete the default directory.
 const MAY_BE_EMPTY: [&str; 9] = [
     "--config",
     "--cri-socket",
@@ -228,7 +228,7 @@ struct LogFlags {
     debug: bool,
 }
 
-/// Log level of a command that keeps running, which logs at level info by default.
+/// Log level of a long-running command. The default level of such a command is info.
 #[derive(Debug, Clone, Copy, Args)]
 struct LongRunningLogFlags {
     /// Also show the logs of the components on a terminal. With --verbose=false, show only warnings and errors
@@ -392,7 +392,7 @@ fn long_running(node: impl Future<Output = Result<(), NodeError>>) -> anyhow::Re
     // Start one blocking thread now, and keep it. If the pool has no thread and the system refuses to start one, tokio panics.
     runtime.spawn_blocking(|| ());
     let ended = runtime.block_on(node);
-    // An interrupted start may have left a thread that still reads the database. The process does not wait for it.
+    // If the start of k0s was interrupted, a thread may still be reading the database. Exit without waiting for that thread.
     runtime.shutdown_background();
     Ok(ended?)
 }

@@ -64,7 +64,7 @@ pub(crate) struct InUse {
     pub health: SqlHealth,
     pub removal: Removal,
     pub suggestions: Suggestions,
-    /// The cluster id of the store that this controller has abandoned in a rollback.
+    /// The cluster id of the store (set of cluster data) that this controller has stopped using when it rolled back a move.
     pub abandoned: Option<u64>,
 }
 
@@ -141,8 +141,8 @@ pub enum DatastoreError {
     #[error(transparent)]
     SharedDatabase(#[from] SharedDatabaseError),
     #[error(
-        "--single is for a cluster of one controller, and this one has {0} others: start without --single, or let them leave first \
-         (`k0s etcd leave` on each); the same holds for --sole-controller"
+        "--single is for a cluster of one controller, but this cluster has {0} others: start without --single, or let the other \
+         controllers leave first (`k0s etcd leave` on each). The same applies to --sole-controller"
     )]
     NotSingle(usize),
     #[error("cannot read {path} (spec.storage.etcd.externalCluster.{field})")]
@@ -156,7 +156,7 @@ impl DatastoreError {
             .unwrap_or_else(|error| TakeoverError::Move(worker::host::causes::with_causes(&*error)).into())
     }
 
-    /// True if the cause may be that the store is lost or damaged.
+    /// True if this error may mean that the cluster's data is lost or damaged.
     pub(crate) fn may_be_loss(&self) -> bool {
         use SharedDatabaseError::{Database, Empty, Foreign, NotJoined};
         matches!(
@@ -194,9 +194,9 @@ pub fn database(
     })
 }
 
-/// Creates a raft group with this controller as its only member. The cluster id and the member id contain a random number. A
-/// machine that has lost its log must not return as the same member, because it would break the promises that it has made to
-/// the other members.
+/// Creates a raft group with this controller as its only member. The cluster id and the member id contain a random number, so
+/// that a machine that has lost its log does not return as the same member. That member would have forgotten its votes and the
+/// entries that it has acknowledged.
 fn found(paths: &Paths, name: &str, peer_url: &str) -> Result<RaftStart, FileError> {
     let path = paths.database_dir().join(FOUNDING);
     // If an earlier attempt was interrupted, reuse its random number, because the ids in the existing log were derived from it.
@@ -231,7 +231,7 @@ pub fn standing(datastore: &config::Datastore, paths: &Paths) -> Result<Standing
         let reason = fs::read_to_string(&left).map_err(FileError::on("read", &left))?;
         return Ok(if reason == NEVER_JOINED { Standing::NeverJoined } else { Standing::Left });
     }
-    // Until it is known whether a move has switched to the new store, the new member's files are in a separate directory.
+    // During a move, the new raft member's files are in a separate directory until it is known whether the cluster has switched to them.
     if Moves::read(paths)?.switch.is_some() {
         return Ok(Standing::Belongs);
     }

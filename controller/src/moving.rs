@@ -67,8 +67,8 @@ use crate::datastore::{InUse, existing};
 use crate::operation::move_record::{Board, MoveRecord};
 use crate::os::failure_log::FailureLog;
 
-/// How long a start waits for the record of the last move. With an external etcd, it is safe to start without the record: if the
-/// cluster has left that etcd, the etcd refuses all writes.
+/// How long k0s waits at startup for the record of the last datastore move. With an external etcd, it is safe to start without
+/// the record: if the cluster has moved away from that etcd, the etcd refuses all writes.
 const FIRST_LOOK_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// The longest pause between two attempts to read the record. It is long, because an external etcd logs each refused attempt.
@@ -128,13 +128,14 @@ impl Keeper {
             unfinished: Reporter::new("datastore"),
         };
         // A move away from a raft group needs all members. But a move away from a database server or an external etcd may
-        // have begun without this controller. End such a move if it is in flight, or change to its new store if it has switched.
+        // have begun without this controller. If such a move is still in flight, end it. If the cluster has already switched to
+        // the new store, change to that store.
         if !keeper.site.is_local()? {
             let board = Board::of(keeper.store.channel());
             if let Ok(Ok(Some(record))) = timeout(FIRST_LOOK_WITHIN, board.record()).await
                 && keeper.duty(&record)? != Duty::ReportArrival
             {
-                let reason = format!("{} has started during the move", keeper.site.name());
+                let reason = format!("k0s on {} has started during the move", keeper.site.name());
                 if let Some(ended) = board.end(record.id, reason).await?
                     && keeper.duty(&ended)? == Duty::Stop
                 {
@@ -156,7 +157,10 @@ impl Keeper {
             Ok(true) => {}
             Ok(false) => return Err(self.left_behind(record)?),
             Err(error) => {
-                tracing::warn!("cannot follow the move of the datastore: {}", with_causes(&*error));
+                tracing::warn!(
+                    "cannot change to the storage that the cluster has moved to: {}",
+                    with_causes(&*error)
+                );
                 return Err(self.left_behind(record)?);
             }
         }
@@ -193,7 +197,7 @@ impl Keeper {
             ),
             Some(target) if !self.site.is_configured()? => self.unfinished.report(
                 Severity::Warning,
-                format!("has moved to {}, and k0s was started with another storage", target.kind),
+                format!("has moved to {}, but k0s was started with another storage", target.kind),
                 format!("{}; then restart k0s", target.remedy()),
             ),
             _ => self.unfinished.resolve(),
@@ -224,7 +228,7 @@ impl Keeper {
     async fn next_move(&self) -> Result<MoveRecord> {
         let board = &Board::of(self.store.channel());
         let mut pause = LOOK_AGAIN_AFTER;
-        let mut failures = FailureLog::new("cannot follow the record of the datastore's moves");
+        let mut failures = FailureLog::new("cannot watch for moves of the datastore");
         let mut late = FailureLog::new("cannot report that this controller uses the new store");
         loop {
             if let Some(seen) = note(&mut failures, board.read().await) {
@@ -255,7 +259,7 @@ impl Keeper {
         Ok(decide::duty(record, Moves::read(&self.site.paths)?.last))
     }
 
-    /// The error with which this controller stops if the cluster has switched without it.
+    /// The error with which this controller stops if the cluster has switched to a new store without this controller.
     fn left_behind(&self, record: &MoveRecord) -> Result<anyhow::Error> {
         let Site { paths, spec, .. } = &self.site;
         let target = record.secrets(paths).map(|secrets| secrets.target).ok();

@@ -55,7 +55,7 @@ pub struct Request {
     pub serves_join_api: bool,
 }
 
-/// Properties of the certificates by which the datastore's members recognise each other. They have their own CA.
+/// Properties of the certificates by which the datastore's members recognise each other. A separate CA signs these certificates.
 #[derive(Debug, Clone)]
 pub struct PeerRequest {
     /// Address at which the other members reach this one.
@@ -85,12 +85,12 @@ pub enum PkiError {
     )]
     NoAuthority { certificate: PathBuf, key: PathBuf },
     #[error(
-        "this machine's clock says {now}, which is before this release of k0s was made: a new CA would not be valid once the \
-         clock is right. Set the clock, or wait until it is synchronised, and start k0s again"
+        "this machine's clock says {now}, which is before this release of k0s was made. A CA that is created now would not be valid \
+         once the clock is right. Set the clock, or wait until it is synchronised, and start k0s again"
     )]
     ClockBehind { now: OffsetDateTime },
     #[error(
-        "{path} belongs to another cluster than the one that this controller is joining: if this machine's old cluster is not needed any \
+        "{path} belongs to another cluster, not to the cluster that this controller is joining. If this machine's old cluster is not needed any \
          more, empty the data directory and start again"
     )]
     OtherAuthority { path: PathBuf },

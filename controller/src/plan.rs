@@ -43,7 +43,7 @@ pub use kube_scheduler::NAME as KUBE_SCHEDULER;
 
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
-/// Everything that the plan depends on besides the configuration.
+/// The inputs, besides the configuration, from which the components and their arguments are computed.
 #[derive(Debug)]
 pub struct Facts {
     pub paths: Paths,
@@ -85,7 +85,7 @@ pub struct Plan {
     pub overridden: Vec<Overridden>,
 }
 
-/// A component that `--disable-components` can name. Names of parts that this release does not have are accepted.
+/// A component that `--disable-components` can name. The flag also accepts the names of components that this release does not have.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Disableable(&'static str);
 
@@ -166,13 +166,14 @@ pub(crate) fn of_control_plane(config: &K0sConfig, facts: &Facts) -> Plan {
     Plan { stages, ports, overridden }
 }
 
-/// Returns the external address if the `kubernetes` service points to that address instead of the API server's own address.
+/// Returns the external address if the `kubernetes` service must point to it, and not to the API server's own address.
 /// The module `cluster` then maintains the service's endpoints.
 pub(crate) fn reconciled_endpoint<'a>(
     config: &'a K0sConfig,
     disabled: &BTreeSet<Disableable>,
 ) -> Option<&'a HostPort> {
-    // With a virtual IP, the endpoints must keep listing the API servers, because its load balancer finds them there.
+    // With a virtual IP, the endpoints must keep listing the API servers, because the load balancer behind the virtual IP reads
+    // their addresses from the endpoints.
     let has_virtual_address = config.spec.network.keepalived().is_some();
     let is_enabled = !disabled.contains(&Disableable("endpoint-reconciler")) && !has_virtual_address;
     config.spec.api.external_address.as_ref().filter(|_| is_enabled)

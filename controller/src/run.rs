@@ -65,11 +65,12 @@ pub(crate) async fn controller(options: &ControllerOptions) -> Result<(), NodeEr
     finish(ended, lock, &options.paths)
 }
 
-/// Releases the directories, and starts k0s again if the run has ended for a restart, or because the address or the clock has
-/// changed.
+/// Releases the locks on the directories. Then starts k0s again if a restart was requested, or if the machine's address or clock
+/// has changed.
 fn finish(ended: Result<(), NodeError>, lock: RuntimeLock, paths: &Paths) -> Result<(), NodeError> {
     let installed = guard::announced(paths);
-    // Remove the file that tells commands that this k0s can restart itself. An earlier release may run next, and may lack that ability.
+    // Remove the file from which commands learn that this k0s can restart itself. An earlier release may run next, and may be
+    // unable to restart itself.
     std::fs::remove_file(paths.installed_as()).ok();
     lock.retire()?;
     match (ended, installed) {

@@ -44,7 +44,8 @@ impl Sandbox {
     }
 
     pub fn start_controllers_on_copy(&mut self, search: &SearchPath) -> anyhow::Result<()> {
-        self.remove_aggregated_apis().context("cannot remove the APIServices of the copy")?;
+        self.remove_aggregated_apis()
+            .context("cannot remove the APIServices from the sandbox's copy of the backup")?;
         self.start_controllers(search)
     }
 

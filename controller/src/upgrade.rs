@@ -102,7 +102,8 @@ impl Installed {
         self.beside("", "previous")
     }
 
-    /// The binary that the last rollback has replaced. It may be the only binary that can restore the upgrade's backup in place.
+    /// The path of the newer binary that the last rollback has removed from use. It may be the only binary that can restore the
+    /// backup from before the upgrade with `k0s restore --replace`.
     pub(crate) fn rolled_back(&self) -> PathBuf {
         self.beside("", "rolled-back")
     }
@@ -220,8 +221,8 @@ impl Upgrade {
         Ok(upgrade)
     }
 
-    /// True if the new binary is identical to the installed one. A trial of it would overwrite the previous binary and its backup
-    /// with copies of the current release, and a rollback needs those two files.
+    /// True if the new binary is identical to the installed one. Such a binary must not go through a trial. The trial would overwrite
+    /// the previous binary and the backup from before the last upgrade, and a rollback needs those two files.
     pub(crate) fn is_installed(&self) -> bool {
         self.is_installed
     }
@@ -279,8 +280,8 @@ impl Drop for Upgrade {
     }
 }
 
-/// Fails if this machine is in the middle of a rotation of keys. This is for callers that have not asked `operation::gate`:
-/// a program that uses this crate, and a machine whose Plan is led by an earlier release.
+/// Fails if this machine is in the middle of a rotation of keys. Two kinds of callers need this, because they have not asked
+/// `operation::gate`: a program that uses this crate, and a machine in a Plan whose leader runs an earlier release.
 pub(crate) fn refuse_own_rotation(paths: &Paths) -> Result<(), UpgradeError> {
     if paths.pki(crate::pki::journal::FILE).exists() {
         return Err(UpgradeError::Refused(
@@ -294,7 +295,7 @@ fn lock(installed: &Installed) -> Result<File, UpgradeError> {
     let file = File::open(&installed.0).map_err(FileError::on("open", &installed.0))?;
     file.try_lock().map_err(|_| {
         UpgradeError::Refused(
-            "another upgrade of this machine is in flight: wait for it, or delete a Plan that is paused"
+            "another upgrade of this machine is in flight: wait for it to finish or, if its Plan is paused, delete the Plan"
                 .to_owned(),
         )
     })?;

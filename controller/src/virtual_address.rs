@@ -26,13 +26,13 @@ use worker::host::paths::Paths;
 use crate::config::{Cidr, ClusterSpec};
 use crate::kubernetes::reconcile::Driver;
 
-/// Time for the proxy's connections to close while their address still exists. Once the address is gone, a client would
+/// Time for the proxy's connections to close before the virtual address is removed. Once the address is gone, a client would
 /// notice the lost connection only by its own timeout.
 const CLOSED_WITHIN: Duration = Duration::from_millis(20);
 
-pub(crate) const SEVERAL_HOLDERS: &str = "give the controllers the same vrrpInstances, and let VRRP (IP protocol 112) pass between them; without multicast, set unicastPeers";
-pub(crate) const SILENT: &str = "check the firewall of the controller that holds the address, \
-    look in `iptables -t nat -S` for a REDIRECT left by upstream k0s, and make sure that no other machine has the address";
+pub(crate) const SEVERAL_HOLDERS: &str = "give the controllers the same vrrpInstances, and let VRRP (IP protocol 112) pass between them. If the network has no multicast, set unicastPeers";
+pub(crate) const SILENT: &str = "check the firewall of the controller that holds the address. \
+    Look in `iptables -t nat -S` for a REDIRECT rule left by upstream k0s. Make sure that no other machine has the address";
 
 /// True if the proxy or kube-apiserver listens on the virtual addresses.
 pub(crate) fn leads_to_api(spec: &ClusterSpec) -> bool {

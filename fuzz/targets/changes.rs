@@ -1,5 +1,5 @@
-//! Fuzzes the file names in a backup target, and the content of a file of changes. Nothing may panic, and a restore must never
-//! skip over a gap in the changes.
+//! Fuzzes the file names in a backup target, and the content of a file in which the continuous backup saves changes. Nothing may
+//! panic, and a restore must never skip over a gap in the changes.
 
 #![no_main]
 

@@ -70,7 +70,7 @@ impl Values for Stored<'_> {
     }
 }
 
-/// Returns the database file of a store that has run the program's writes.
+/// Returns the database file of a store that has run the writes among these commands.
 fn database(program: &[Command]) -> Vec<u8> {
     let path = DIR.path().join("state.db");
     {

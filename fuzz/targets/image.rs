@@ -32,7 +32,7 @@ fuzz_target!(init: fuzz::write(SEEDS, image), |data: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// Returns the image with a valid magic number, version, id, block lengths and checksums; the entries stay as they are.
+/// Returns the saved index with a valid magic number, version, id, block lengths and checksums. The entries stay as they are.
 fn mended(data: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = data.to_vec();
     let (header, mut rest) = bytes.split_at_mut_checked(HEADER)?;
@@ -61,7 +61,7 @@ fn bytes_of(state: &State) -> Vec<u8> {
     bytes
 }
 
-/// Returns the index image of a store that has run the puts and deletions among these commands, and has compacted half of them.
+/// Returns the saved key index of a store that has run the puts and deletions among these commands, and has compacted half of them.
 fn image(program: &[Command]) -> Vec<u8> {
     let mut state = State::default();
     for command in program {

@@ -1,5 +1,5 @@
-//! Fuzzes everything that a PostgreSQL or MySQL server sends until a session is set up. Nothing may panic, and a server that does
-//! not know the password must never be mistaken for a server that knows it.
+//! Fuzzes everything that a PostgreSQL or MySQL server sends until a session is set up. Nothing may panic, and a server must never
+//! be treated as authenticated unless it knows the password.
 
 #![no_main]
 

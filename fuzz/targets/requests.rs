@@ -149,7 +149,7 @@ impl Store {
 }
 
 fn checked(txn: &TxnRequest) -> bool {
-    // Call these two functions for every transaction, valid or not.
+    // Call these two functions for every transaction, whether it is valid or not.
     let (read_only, serializable) = (is_read_only(txn), is_serializable(txn));
     assert!(read_only || !serializable);
     check_txn(txn, OPERATIONS_MAX).is_ok()

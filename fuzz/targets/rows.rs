@@ -49,7 +49,7 @@ fn mend(file: &mut [u8]) {
         let Some((record, after)) = rest.split_at_mut_checked(end.next_multiple_of(8)) else { return };
         let checksum = crc32c_append(seed, &record[4..end]);
         record[..4].copy_from_slice(&checksum.to_le_bytes());
-        // In a sealed file, stop at a commit record (kind 4), because the table may follow it.
+        // In a completed (sealed) file, stop at a commit record (kind 4), because the file's table of rows may follow that record.
         if is_sealed && record[8] == 4 {
             return;
         }

@@ -148,7 +148,7 @@ fn count(path: &Path, table: &str) -> i64 {
     connection.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).expect("its table")
 }
 
-/// A key that exists: its name, revision, lease and value.
+/// The name, revision, lease and value of a key that exists.
 type Known = (Vec<u8>, i64, i64, Vec<u8>);
 
 /// Compares all keys with kine's own list, at several revisions.

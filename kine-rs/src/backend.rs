@@ -79,7 +79,7 @@ pub enum OpenError {
     Sql(#[from] sql::Failure),
     #[error("an in-memory store cannot be created from a file; use --endpoint sqlite:///path/to/file")]
     NotDurable,
-    #[error("{0} already contains a store; a new one needs an empty location")]
+    #[error("{0} already contains a store; a new store needs an empty location")]
     Occupied(String),
 }
 
@@ -99,7 +99,7 @@ pub struct Opened {
     pub images: Option<Images>,
     /// Orders linearizable reads. `None` if no other process appends to the store.
     pub reads: Option<Arc<dyn ReadOrder>>,
-    /// Lease deadlines that several processes share. `None` if clients renew leases only through the process that expires them.
+    /// Lease deadlines that several processes share. `None` if only one process both renews and expires the leases.
     pub deadlines: Option<Arc<dyn Deadlines>>,
     /// The raft group. `None` if the store is not replicated.
     pub group: Option<Group>,

@@ -133,7 +133,7 @@ pub struct Connections {
     pub stall_max: Duration,
     /// Most connections at the same time. The limit on open files can lower this number.
     pub total_max: usize,
-    /// Time for which a connection may be idle while new connections are refused because of `total_max`.
+    /// While new connections are being refused because of `total_max`, a connection that is idle for this long is closed.
     pub idle_max: Duration,
 }
 
@@ -164,7 +164,7 @@ pub enum TlsVersion {
 }
 
 impl Tls {
-    /// The paths in `dir` of the self-signed certificate and key that are generated if none are given.
+    /// The paths in `dir` of the self-signed certificate and its key. They are generated if no certificate is configured.
     pub fn made_in(dir: &Path) -> Self {
         Tls::new(dir.join("cert.pem"), dir.join("key.pem"))
     }
@@ -290,7 +290,7 @@ fn without_login(text: &str) -> String {
 fn reason_against(scheme: &str) -> Option<&'static str> {
     Some(match scheme {
         "litestream" => {
-            "Litestream needs a write-ahead log that no other program shortens, and this server keeps it small"
+            "Litestream needs a write-ahead log that no other program shortens, but this server shortens that log regularly"
         }
         "nats" | "jetstream" => "this server cannot store its data in NATS",
         "t4" => "this server cannot store its data in S3",

@@ -105,7 +105,9 @@ fn etcd(arguments: &[String]) -> ExitCode {
     }
     let variables = match variables() {
         Ok(variables) => variables,
-        Err(text) => return unfit(format!("environment variable of a flag: {text:?} is not UTF-8")),
+        Err(text) => {
+            return unfit(format!("an environment variable that sets a flag is not valid UTF-8: {text:?}"));
+        }
     };
     let values = match Values::parse(arguments, variables.into_iter()) {
         Ok(values) => values,
@@ -224,7 +226,7 @@ fn serve_etcd(mut etcd: Etcd, values: &Values) -> anyhow::Result<SignalKind> {
         max_concurrent_streams = config.connections.concurrent_streams_max,
         auto_compaction_mode = values.text("auto-compaction-mode"),
         auto_compaction_retention = values.text("auto-compaction-retention"),
-        // As in etcd, this value is logged whatever the flag says.
+        // As in etcd, "write-only" is logged regardless of the value of `--v2-deprecation`.
         v2_deprecation = "write-only",
         "starting an etcd server"
     );
@@ -279,7 +281,7 @@ fn run<R: FnOnce()>(
         let app = tokio::select! {
             app = App::bind(config) => app?,
             (kind, name) = &mut signalled => {
-                tracing::info!(signal = name, "received signal during the start");
+                tracing::info!(signal = name, "received a signal to stop while the server was starting");
                 return Ok(kind);
             }
         };

@@ -130,7 +130,7 @@ impl Default for Metrics {
                 ttl_seconds: histogram(
                     &registry,
                     "etcd_debugging_lease_ttl_total",
-                    "Times to live of granted leases, in seconds",
+                    "TTLs of granted leases, in seconds",
                     (1.0, 2.0, 24),
                 ),
             },
@@ -141,7 +141,7 @@ impl Default for Metrics {
             proposals_failed: counter(
                 &registry,
                 "etcd_server_proposals_failed_total",
-                "Commands refused before they were ordered",
+                "Commands that were refused before they were added to the log",
             ),
             health: Health {
                 success: counter(&registry, "etcd_server_health_success", "Health checks that passed"),
@@ -149,7 +149,10 @@ impl Default for Metrics {
                 last: register(
                     &registry,
                     IntGaugeVec::new(
-                        Opts::new("etcd_server_healthcheck", "Whether a check passed the last time"),
+                        Opts::new(
+                            "etcd_server_healthcheck",
+                            "1 if the last run of a health check passed, otherwise 0",
+                        ),
                         &["type", "name"],
                     )
                     .expect("the names are valid"),
@@ -157,7 +160,7 @@ impl Default for Metrics {
                 checks: counters(
                     &registry,
                     "etcd_server_healthchecks_total",
-                    "Checks of the probes and their result",
+                    "Runs of health checks, by their result",
                     &["type", "name", "status"],
                 ),
             },
@@ -192,7 +195,7 @@ impl Upkeep {
             ),
             index_compaction_pause_ms: histogram(
                 "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
-                "Time of one step of taking compacted versions out of the index",
+                "Duration of one step that removes compacted versions from the key index",
                 (0.5, 2.0, 14),
             ),
         }

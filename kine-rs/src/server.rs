@@ -137,8 +137,8 @@ impl App {
         let slow = SlowLog { limits: config.slow_requests, remote: Arc::from("") };
         let api = Api { store, limits: config.limits, about, auth, slow, requests: requests::All::default() };
         let arrivals = Arrivals {
-            // A message that does not fit into the budget is refused. If it waited instead, the part that was already received would
-            // occupy memory.
+            // A message that does not fit into the memory budget is refused and does not wait. A waiting message would occupy memory with
+            // the part that was already received.
             share: Share::new(Budget::new(config.request_bytes, 0)),
             streams: Share::new(Budget::new(config.request_bytes, 0)),
             message_bytes_max: api.limits.message_bytes_max(),
@@ -247,7 +247,7 @@ impl App {
         if let Some(group) = api.store.group()
             && tokio::time::timeout(HAND_OVER_MAX, group.resign()).await.is_err()
         {
-            tracing::warn!("no other member took over the leadership");
+            tracing::warn!("no other member took over the leadership before this member stopped");
         }
         let grace = grace();
         // End the watches first, because they would keep their connections open for the whole grace period.
@@ -265,9 +265,8 @@ impl App {
     }
 }
 
-/// Waits until this member has every write that was acknowledged before the member started, so that no client reads an older
-/// state than the client has seen before. If no leader is found, the wait ends after `CATCH_UP_MAX`, because even stale data may
-/// help clients.
+/// Waits until this member has every write that was acknowledged before the member started. So no client gets older data than
+/// it has already seen. If no leader is found, the wait ends after `CATCH_UP_MAX`, because even stale data may help clients.
 async fn catch_up(store: &Store, mut closed: watch::Receiver<bool>) {
     tokio::select! {
         read = tokio::time::timeout(CATCH_UP_MAX, store.read(Freshness::Linearizable)) => {

@@ -33,15 +33,15 @@ use crate::threshold::Threshold;
 use proto::etcdserverpb::AlarmMember;
 use std::sync::Arc;
 
-/// Number of row lengths that one walk over the index collects. These lengths take 16 MiB. A walk in a large store collects more,
-/// see [`rows_of_a_walk`].
+/// Number of row lengths that one walk over the index collects. These lengths take 16 MiB. A walk in a large store collects more
+/// (see [`rows_of_a_walk`]).
 const LENGTHS_MAX: Threshold = Threshold::new(1 << 20, 256);
 /// Most walks over the index that are needed to collect all row lengths, for a store of any size.
 const WALKS_MAX: usize = 4;
 /// Header of the Snapshot RPC's reply that holds the snapshot's revision. etcd does not send it.
 pub(crate) const REVISION_HEADER: &str = "k0s-revision";
-/// Member id in the CORRUPT alarm that k0s raises to block writes to a store which the cluster no longer uses. Snapshots leave
-/// that alarm out.
+/// A fake member id. k0s raises the alarm CORRUPT with this id to block writes to a store that the cluster no longer uses.
+/// Snapshots leave that alarm out.
 #[doc(hidden)]
 pub const FENCE: u64 = 0xfe_9ced;
 /// Bytes of values that are read at a time. A piece of the snapshot has about this size.
@@ -130,8 +130,8 @@ impl Snapshot {
     }
 }
 
-/// Plans the file from the row lengths in the index, so that the rows themselves are read only once, when they are sent. Also
-/// returns the key of the extra record that preserves the revision (see `raise`), if that record is needed.
+/// Computes the layout of the snapshot file from the row lengths in the index. So the rows themselves are read only once, when
+/// they are sent. Also returns the key of the extra record that preserves the revision (see `raise`), if that record is needed.
 fn measure(source: &PinnedRows, image: &Image) -> Result<(SnapshotPlan, Option<RecordKey>), SnapshotError> {
     let mut planner = SnapshotPlanner::new(image)?;
     let (mut from, mut has_newest) = (0, false);
@@ -140,7 +140,7 @@ fn measure(source: &PinnedRows, image: &Image) -> Result<(SnapshotPlan, Option<R
         source.pin.touch()?;
         let (lengths, end) = lengths(&source.view, from, rows_max);
         for Length { tombstone, len, .. } in &lengths {
-            // The planner uses only the key's length, so the revision can be a dummy.
+            // The layout depends only on the length of the key, so the revision can be a dummy.
             planner.record(RecordKey { main: 0, sub: 0, tombstone: *tombstone }, *len as usize)?;
         }
         has_newest |= lengths.last().is_some_and(|length| length.is_newest);
@@ -153,9 +153,9 @@ fn measure(source: &PinnedRows, image: &Image) -> Result<(SnapshotPlan, Option<R
     Ok((planner.finish()?, raise))
 }
 
-/// Number of row lengths that one walk over the index may hold. Each walk visits the whole index, so with a fixed number the time
-/// would grow with the square of the number of rows. A walk returns at least three quarters of this number. The lengths need about
-/// 5 bytes of memory per row of the store.
+/// Number of row lengths that one walk over the index may collect. The number grows with the store, because each walk visits the
+/// whole index: with a fixed number, the time would be quadratic in the number of rows. A walk returns at least three quarters of
+/// this number. The lengths need about 5 bytes of memory per row of the store.
 fn rows_of_a_walk(rows: usize, at_least: usize) -> usize {
     at_least.max(rows.div_ceil(WALKS_MAX * 3) * 4)
 }
@@ -164,13 +164,13 @@ fn rows_of_a_walk(rows: usize, at_least: usize) -> usize {
 struct Length {
     location: Location,
     tombstone: bool,
-    /// The row has the revision of the view.
+    /// True if the row belongs to the newest revision in the snapshot.
     is_newest: bool,
     len: u32,
 }
 
-/// Returns the lengths of up to `rows_max` rows from location `from` on, ordered by location, and the location at which to
-/// continue.
+/// Returns the lengths of at most `rows_max` rows, starting at the location `from` and ordered by location. Also returns the
+/// location at which the next call continues.
 fn lengths(view: &State, from: Location, rows_max: usize) -> (Vec<Length>, Location) {
     let (mut found, mut end) = (Vec::new(), view.next_location);
     view.kept(|key, version| {

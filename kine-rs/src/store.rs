@@ -57,7 +57,7 @@ const PROPOSAL_BYTES_MAX: usize = 64 << 20;
 pub enum ProposeError {
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    #[error("too many requests wait for the writer")]
+    #[error("too many write requests are waiting")]
     TooMany,
     #[error("the store is stopping")]
     Stopped,
@@ -65,7 +65,7 @@ pub enum ProposeError {
     Unavailable(#[from] Unavailable),
     #[error(transparent)]
     Change(#[from] raftstore::ProposeChangeError),
-    #[error("the leader went away without an answer")]
+    #[error("the leader was lost before it answered")]
     Unanswered,
     /// An error from a leader of another release. Its gRPC status is passed on to the client.
     #[error("{message}")]
@@ -78,7 +78,7 @@ impl From<Refusal> for ProposeError {
     }
 }
 
-/// Says how recent the state must be that a reader sees.
+/// Says how recent the state that a reader sees must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     /// The state must include every write that any process acknowledged before the read began.
@@ -127,7 +127,7 @@ struct Inner {
     write_replies: Arc<Budget>,
     hashing: Arc<Semaphore>,
     metrics: Arc<Metrics>,
-    /// `None` if only this process orders batches. Its state is then always the newest.
+    /// `None` if no other process appends batches. This process's state is then always the newest.
     reads: Option<Arc<dyn ReadOrder>>,
     /// Lease deadlines shared with other processes. `None` if only `lessor` knows when leases expire.
     deadlines: Option<Arc<dyn Deadlines>>,
@@ -138,7 +138,7 @@ struct Inner {
     forwarding: Option<Forwarding>,
     /// Above this size of the database, writes that make it grow are refused. 0 means no quota.
     quota_bytes: u64,
-    /// Time at which this process sent its last confirmed leadership check. A check is confirmed when a quorum has answered it.
+    /// Time at which this process sent the last leadership check that a quorum has answered.
     confirmed: Mutex<Option<Instant>>,
     /// Metrics that only this backend has.
     own_metrics: Option<Registry>,
@@ -172,8 +172,8 @@ impl Store {
         self.inner.published.load_full()
     }
 
-    /// The raised alarms, as (member id, `AlarmType`). They include NOSPACE while this member's disk is full. No command raises
-    /// that NOSPACE alarm, and it clears by itself.
+    /// The raised alarms, as (member id, `AlarmType`). They include NOSPACE while this member's disk is full. That alarm is not
+    /// stored in the state, and it disappears by itself when the disk has space again.
     pub fn alarms(&self, view: &State) -> BTreeSet<(u64, i32)> {
         let mut alarms = BTreeSet::clone(&view.alarms);
         if self.inner.gauges.disk_full.load(Ordering::Relaxed) {
@@ -304,7 +304,7 @@ impl Store {
             let store = self.clone();
             runtime.spawn(async move {
                 if let Err(error) = store.propose(caller, command).await {
-                    tracing::debug!(%error, "a command of the server failed");
+                    tracing::debug!(%error, "an internal command of the server failed");
                 }
             });
             return Ok(());
@@ -387,8 +387,8 @@ impl Store {
         self.ask(|reply| Request::Size { reply }).await
     }
 
-    /// Waits until all compacted rows are removed, and returns the size. After a start, the row files count compacted rows as in use
-    /// until those rows are removed.
+    /// Waits until all compacted rows are removed, and returns the size. The wait matters after a start, when the size of the row
+    /// files still counts compacted rows as used space.
     pub async fn swept_size(&self) -> Result<Size, ProposeError> {
         self.ask(|reply| Request::SweptSize { reply }).await
     }
@@ -414,7 +414,8 @@ impl Store {
         hashed.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
 
-    /// Returns the compaction at exactly this revision, if the hash of the state before that compaction is known or is being computed.
+    /// Returns the compaction at exactly this revision, with the hash of the state before it. Returns `None` if that hash is neither
+    /// known nor being computed.
     pub fn compacted_at(&self, revision: i64) -> Option<Compacted> {
         self.inner.hashes.at(revision)
     }

@@ -202,11 +202,11 @@ fn etcds_snapshot_is_read_and_ours_restores_all_of_it() {
     let compacted = compacted.expect("etcdctl runs").stderr;
     assert!(String::from_utf8_lossy(&compacted).contains("required revision has been compacted"));
 
-    // etcdutl changes the file it hashes, so this comes last.
+    // Run `hashkv` last, because etcdutl changes the file that it hashes.
     let hashkv = |file: &Path| utl(&["hashkv", file.to_str().expect("UTF-8")]);
     assert_eq!(hashkv(&ours), hashkv(&real));
 
-    // A data directory's file needs no digest.
+    // The database file in a data directory can be read without a digest.
     let at_rest = dir.join("restored/member/snap/db");
     restored.stop();
     let (after, records) = read(&at_rest, TrailerPolicy::Skipped);
@@ -224,7 +224,7 @@ fn damage_on_any_page_of_etcds_file_is_an_error_or_harmless() {
     let expected = try_read(&good, TrailerPolicy::Required).expect("the file is not damaged yet");
     let mut bad = good.clone();
     let (mut refused, mut harmless) = (0, 0);
-    // Offsets of fields in a page's header and first elements. Each page gets different fields damaged.
+    // Offsets of fields in a page's header and first elements. The test damages different fields in each page.
     let fields = [0, 8, 10, 12, 16, 20, 24, 28, 33, 48, 56, 64, 100, 2000];
     for page in 0..good.len() / 4096 {
         for byte in [fields[page % fields.len()], fields[(page * 5 + 3) % fields.len()]] {
@@ -261,7 +261,7 @@ fn try_read(file: &[u8], trailer: TrailerPolicy) -> Option<(Image, Records)> {
     Some((reader.image().clone(), found))
 }
 
-/// Returns the records of `keys` keys with `versions` versions each. The last version of every tenth key is a deletion.
+/// Returns the records for `keys` keys, each of which has `versions` versions. The last version of every tenth key is a deletion.
 fn large(keys: i64, versions: i64) -> Records {
     let mut records = Vec::new();
     for version in 1..=versions {

@@ -42,7 +42,7 @@ enum Accident {
     Stop,
 }
 
-/// Puts a key if it was put `version` times before.
+/// Puts a key, on the condition that the key has been put exactly `version` times before.
 async fn increment(kv: &mut KvClient<Channel>, key: &str, version: i64) -> Result<bool, Status> {
     let unchanged = Compare {
         result: CompareResult::Equal as i32,
@@ -112,7 +112,7 @@ async fn a_leader_that_ends_or_pauses_costs_time_but_no_write_is_lost_or_done_tw
         }
         group.ready(survivor).await;
         assert!(group.status(survivor).await.raft_term > term);
-        // Writes go on under the new leader.
+        // Writes continue under the new leader.
         let mut kv = KvClient::new(group.channel(survivor).await);
         kv.put(PutRequest { key: "after".into(), ..Default::default() }).await.unwrap();
         stop.store(true, Ordering::Relaxed);
@@ -127,7 +127,7 @@ async fn a_leader_that_ends_or_pauses_costs_time_but_no_write_is_lost_or_done_tw
             group.members[leader].signal(Signal::CONT);
         } else {
             group.start_again(leader);
-            // Even the restarted member's first answer must not be older than what the member knew before.
+            // Even the restarted member's first answer must not be older than the state that the member had before the restart.
             let status = group.status(leader).await;
             assert!(status.leader != 0 && status.raft_term > term, "{status:?}");
         }
@@ -237,7 +237,7 @@ async fn a_lost_member_is_replaced_on_an_empty_directory() {
     group.ready(2).await;
     assert!(group.metric(2, "etcd_snap_db_fsync_duration_seconds_count") >= Some(1.0));
 
-    // The new member tells the others its name and its address for clients.
+    // The new member announces its name and its client address to the other members.
     let deadline = Instant::now() + WITHIN;
     loop {
         let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
@@ -741,7 +741,7 @@ async fn a_full_disk_of_an_only_member_refuses_new_values_and_nothing_else() {
 async fn assert_refused(group: &Group, kv: &mut KvClient<Channel>) {
     let deadline = Instant::now() + WITHIN;
     let put = PutRequest { key: "another".into(), ..Default::default() };
-    // The member looks at its disk every few milliseconds.
+    // The member checks its free disk space every few milliseconds.
     let refused = loop {
         match kv.put(put.clone()).await {
             Err(refused) => break refused,

@@ -40,11 +40,11 @@ struct Driver {
     machine: Machine,
     storage: Box<dyn Storage>,
     images: Box<dyn ImageStore>,
-    /// The first row location after the image whose id is recorded in the database. `taken` is the same for a newer image whose id
-    /// is not recorded yet.
+    /// `named` is the location of the first row after the saved index whose id is recorded in the database. `taken` is the same
+    /// location for a newer saved index, whose id is not recorded yet.
     named: Option<Location>,
     taken: Option<(Location, ImageId)>,
-    /// True if the recorded image has not been renamed to its final file name yet.
+    /// True if the saved index has been recorded in the database, but its file has not got its final name yet.
     unadopted: bool,
 }
 
@@ -91,13 +91,13 @@ impl Driver {
     }
 
     fn take_image(&mut self) {
-        // Like the indexer's thread, finish with the previous image before writing the next image.
+        // Like the indexer's thread, rename the previously saved index before saving the index again.
         self.adopt_image();
         let image = self.images.write(&self.machine.state, &Arc::new(AtomicBool::new(false))).unwrap();
         self.taken = Some((self.machine.state.next_location, image));
     }
 
-    /// Records the image's id in the database. `adopt_image` renames the image's file later.
+    /// Records the id of the saved index in the database. `adopt_image` renames its file later.
     fn name_image(&mut self) {
         let Some((next, image)) = self.taken.take() else { return };
         self.storage.name_image(image).unwrap();
@@ -162,7 +162,7 @@ fn content(state: &State, reader: &dyn RowReader) -> (Vec<Location>, String) {
     (left, format!("{state:?}"))
 }
 
-/// Opens the store and closes it again. Returns its content, and whether an image was read.
+/// Opens the store and closes it again. Returns its content, and whether a saved index was read.
 fn reopened(database: &Path) -> ((Vec<Location>, String), bool) {
     let opened = open(database);
     let read_image = opened.images.as_ref().unwrap().covered.is_some();
@@ -220,7 +220,7 @@ fn a_killed_store_is_found_the_same_with_its_image_and_without() {
     assert!(kills > 30 && images_read > 15, "{kills} kills, {images_read} images read");
 }
 
-/// Creates a closed store whose image is older than its last state. Returns its path and its content.
+/// Creates a closed store whose saved index is older than its last state. Returns the store's path and content.
 fn closed(dir: &TempDir) -> (PathBuf, (Vec<Location>, String)) {
     let database = dir.path().join("state.db");
     let mut store = Driver::open(&database);
@@ -248,7 +248,7 @@ fn closed(dir: &TempDir) -> (PathBuf, (Vec<Location>, String)) {
     (database, reopened(&copied).0)
 }
 
-/// Damages a copy of the store with `harm` and opens it. Asserts that all rows are read and that the bad image is removed.
+/// Damages a copy of the store with `harm` and opens it. Asserts that all rows are read and that the bad saved index is removed.
 fn assert_ignored(database: &Path, expected: &(Vec<Location>, String), what: &str, harm: impl FnOnce(&Path)) {
     let copied = database.with_file_name("copied.db");
     copy(database, &copied);
@@ -304,7 +304,7 @@ fn an_image_of_another_database_or_of_another_time_is_ignored() {
     let old = dir.path().join("old.db");
     copy(&database, &old);
 
-    // Reopen the same database and let it write a newer image.
+    // Reopen the same database and let it save a newer index.
     let mut store = Driver::open(&database);
     assert!(store.named.is_some());
     store.put("/registry/later", "value", 0);
@@ -357,7 +357,7 @@ fn a_program_that_changes_rows_without_knowing_of_the_index_voids_it() {
     ] {
         let copied = dir.path().join("changed.db");
         copy(&database, &copied);
-        // Open the file as older releases do, which write no index image.
+        // Open the file as older releases do, which do not save the index.
         let older = Connection::open(&copied).unwrap();
         older.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true).unwrap();
         older.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false).unwrap();
@@ -391,7 +391,7 @@ fn an_image_that_a_start_did_not_use_is_never_used_again() {
     store.put("new", "value", 0);
     store.delete("/registry/k299");
     store.apply(Command::Compact { revision: store.machine.state.revision });
-    // Without an image, all compacted rows can be removed.
+    // Without a saved index, all compacted rows can be removed.
     store.collect(usize::MAX >> 1);
     drop(store);
     let expected = reopened(&database).0;
@@ -431,7 +431,8 @@ async fn fill(store: &Store, keys: std::ops::Range<u64>) {
     }
 }
 
-/// Returns the number of rows that a start would now read after the image, or `None` if there is no image.
+/// Returns the number of rows that are newer than the saved index, which a start would have to read. Returns `None` if no index
+/// is saved.
 fn rows_after_image(database: &Path) -> Option<u64> {
     let copied = database.with_file_name("copied.db");
     copy(database, &copied);
@@ -452,7 +453,8 @@ async fn images_are_written_after_enough_rows_and_at_a_stop_and_never_in_between
     fill(&store, 0..4000).await;
     assert_eq!(rows_after_image(&database), None, "few rows are read faster than an image");
     fill(&store, 4000..4100).await;
-    // An image's id is normally recorded with the next batch. No client writes here, so the store must commit the id by itself.
+    // The id of a saved index is normally recorded with the next batch. No client writes here, so the store must commit the id by
+    // itself.
     let deadline = Instant::now() + WITHIN;
     while !index.exists() {
         assert!(Instant::now() < deadline, "no image was written");

@@ -1,5 +1,5 @@
-//! A watcher that does not read falls behind alone: no other client waits for it. The watcher misses no event, or gets an error
-//! if its history was compacted. Every watcher gets an error when the server stops.
+//! A watcher that does not read falls behind, but delays no other client. It misses no event, unless its history was compacted,
+//! in which case it gets an error. Every watcher gets an error when the server stops.
 
 use bytes::Bytes;
 use kine_rs::backend::Endpoint;
@@ -66,8 +66,8 @@ fn wrap(request: RequestUnion) -> WatchRequest {
     WatchRequest { request_union: Some(request) }
 }
 
-/// Opens streams that resume at the same time, from different revisions that `write` has made. Each stream must get the changes
-/// of its key since its revision, and no other changes.
+/// Opens several streams at once. Each resumes from a different one of the revisions that `write` has created. Each stream must
+/// get exactly the changes of its key since that revision.
 async fn resume(url: &str) {
     let mut watches = Vec::new();
     for n in 0..10 {

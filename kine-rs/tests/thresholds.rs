@@ -71,7 +71,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// The soak test has one process on a database, and few writes in flight. Here one process fills its batches while another is paused.
+/// The soak test runs only one process on a database, with few writes in flight. So this function covers the other case: one
+/// process writes full batches while another process is paused.
 async fn catch_up_with_another_process() {
     const WRITES: usize = 100;
     let options =

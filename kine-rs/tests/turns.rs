@@ -88,7 +88,7 @@ impl Shared {
         self.change(|inner| inner.drop_all(Event::Lost));
     }
 
-    /// Batches become durable as soon as they are appended, until the task is finished.
+    /// Makes every appended batch durable at once, until `task` has finished.
     async fn complete_until<T>(&self, task: JoinHandle<T>) -> T {
         while !task.is_finished() {
             if self.batches() > 0 {
@@ -120,7 +120,7 @@ impl Log for Held {
 
     fn begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), NotNow> {
         let mut inner = self.shared.inner.lock().unwrap();
-        // Rows can be read before their batch is reported.
+        // Rows can be read before their batch is reported to the driver.
         for batch in inner.others.drain(..) {
             self.rows.append(&batch).unwrap();
         }
@@ -165,7 +165,7 @@ impl Rows for Held {
         self.rows.probe_space()
     }
 
-    /// Reports a very large local size. No result that members must agree on may depend on this size.
+    /// Reports a very large size for the local database. Results that all members must agree on must not depend on this size.
     fn size(&self) -> Size {
         Size { allocated: 1 << 40, in_use: 1 << 40 }
     }
@@ -219,7 +219,7 @@ async fn queue(store: &Store, pending: usize, command: Command) -> JoinHandle<Re
     queue_forwarded(store, pending, command, None).await
 }
 
-/// Does the same as `queue` for a request of another member.
+/// Like `queue`, but for a request that another member has forwarded.
 async fn queue_forwarded(
     store: &Store,
     pending: usize,

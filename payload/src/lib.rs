@@ -29,7 +29,7 @@ pub const PROGRAM: &str = "k0s";
 pub const LAUNCHED_FROM: &str = "K0S_LAUNCHED_FROM";
 /// Directory of the unpacked programs under the default data directory. The launcher looks for k0s there.
 pub const DEFAULT_DIR: &str = "/var/lib/k0s/bin";
-/// File in the directory of unpacked programs that names the payload from which they were unpacked.
+/// Name of the marker file in the directory of unpacked programs. The file identifies the payload that the programs came from.
 pub const MARKER: &str = ".payload";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub fn is_trusted(metadata: &Metadata) -> bool {
     [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid())
 }
 
-/// A command that runs `program` under the name and with the arguments of this process.
+/// Returns a command that runs `program` with this process's name (`argv[0]`) and arguments.
 pub fn in_place_of_this(program: &Path) -> Command {
     let mut arguments = env::args_os();
     // Keep `argv[0]`, because k0s chooses its command by the name under which it is called.

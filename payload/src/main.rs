@@ -20,7 +20,7 @@ const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
 #[derive(Debug, thiserror::Error)]
 enum LaunchError {
-    #[error("cannot find the path of this program")]
+    #[error("cannot find the path of the k0s binary")]
     OwnPath(#[source] io::Error),
     #[error(transparent)]
     Payload(#[from] PayloadError),

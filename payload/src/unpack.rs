@@ -24,12 +24,12 @@ const SELINUX: &str = "/sys/fs/selinux/enforce";
 /// Progress is reported after this many bytes.
 const PIECE_BYTES: u64 = 1024 * 1024;
 const TRAILER_BYTES: usize = 64;
-/// An index has about 200 bytes for each file.
+/// Size limit for the payload's index (its list of files), which has about 200 bytes for each file.
 const INDEX_BYTES_MAX: u64 = 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PayloadError {
-    #[error("cannot read the payload of {path}")]
+    #[error("cannot read the programs that are packed into {path}")]
     Read { path: PathBuf, source: io::Error },
     #[error("the payload of {path} is damaged ({problem}); install k0s again")]
     Damaged { path: PathBuf, problem: String },
@@ -46,7 +46,7 @@ pub enum PayloadError {
 pub struct Payload {
     path: PathBuf,
     executable: File,
-    /// SHA-256 of the index, which covers the checksums of all files.
+    /// SHA-256 of the payload's index (its list of files), which contains the checksums of all files.
     identity: String,
     files: Vec<Entry>,
 }
@@ -77,12 +77,14 @@ impl Payload {
             )));
         }
         if length > INDEX_BYTES_MAX || offset.checked_add(length) != Some(start) {
-            return Err(damaged(format!("no index of {length} bytes at {offset}")));
+            return Err(damaged(format!(
+                "its list of files has an invalid size or position: {length} bytes at offset {offset}"
+            )));
         }
         let mut index = vec![0; length as usize];
         file.read_exact_at(&mut index, offset).map_err(read)?;
         if Sha256::digest(&index).as_slice() != digest {
-            return Err(damaged("checksum mismatch in the index".into()));
+            return Err(damaged("its list of files has a wrong checksum".into()));
         }
         let Index { files } = serde_json::from_slice(&index).map_err(|error| damaged(error.to_string()))?;
         Ok(Some(Self { path: executable.to_owned(), executable: file, identity: hex::encode(digest), files }))
@@ -204,7 +206,7 @@ impl Payload {
         if name.components().all(|part| matches!(part, Component::Normal(_))) {
             return Ok(());
         }
-        let problem = format!("it contains a file named {}", name.display());
+        let problem = format!("it contains the invalid file name {}", name.display());
         Err(PayloadError::Damaged { path: self.path.clone(), problem })
     }
 }
@@ -212,7 +214,7 @@ impl Payload {
 fn executable_memory(name: &str) -> io::Result<File> {
     let create = |flags| rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | flags);
     let memory = match create(MemfdFlags::EXEC) {
-        // Kernels before 6.3 do not know the flag, and make every memory file executable.
+        // Kernels before 6.3 do not know the `EXEC` flag, and make every memory file executable.
         Err(Errno::INVAL) => create(MemfdFlags::empty()),
         created => created,
     };
@@ -299,7 +301,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = executable(dir.path(), b"content of some length");
         let bytes = fs::read(&path).unwrap();
-        // Skip the magic number at the end, because a file without it counts as having no payload.
+        // Do not damage the magic number at the end, because a file without that number counts as having no payload.
         for at in 4..bytes.len() - MAGIC.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;

@@ -42,8 +42,8 @@ pub enum Event {
         ticket: ReadTicket,
         index: u64,
     },
-    /// The state is to be replaced by a received snapshot. The state machine installs it in one step, reports
-    /// [`crate::Handle::installed`], and goes on with the next event.
+    /// The state machine must replace its state with a received snapshot. It installs the snapshot in one step, calls
+    /// [`crate::Handle::installed`], and continues with the next event.
     Install(Install),
 }
 

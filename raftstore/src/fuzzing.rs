@@ -23,7 +23,7 @@ pub fn read_message(bytes: &[u8]) {
     assert!(parts.into_iter().all(|part| part.into_raft().is_some()));
 }
 
-/// A message of this kind with an entry for each payload.
+/// Encodes a message of the given kind, with one entry for each payload.
 pub fn message(kind: u32, payloads: Vec<Vec<u8>>) -> Vec<u8> {
     let entry =
         |(index, data): (u64, Vec<u8>)| Entry { term: 2, index, change: index == 7, data: data.into() };

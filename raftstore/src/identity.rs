@@ -61,7 +61,7 @@ impl Identity {
         let text = String::from_utf8_lossy(&bytes[..count]);
         let invalid = || {
             let text = format!(
-                "{} is damaged: restore it from a backup, or empty the directory and join again",
+                "{} is damaged: restore it from a backup, or empty the data directory and join the cluster again",
                 vfs.describe(FILE)
             );
             io::Error::new(io::ErrorKind::InvalidData, text)

@@ -96,12 +96,12 @@ pub struct Log<V: Vfs> {
     segment_bytes: usize,
     /// The files that hold the log; the last one is written to.
     segments: VecDeque<Segment<V::File>>,
-    /// The file for the next segment, which already has its name.
+    /// The file for the next segment. It already has that segment's file name.
     next: Option<Arc<V::File>>,
     /// True if `next` is a recycled file, which has held an older segment.
     next_is_recycled: bool,
     blocks: Blocks,
-    /// Sequence number of the last file that was created ahead of its use, or is being created.
+    /// Sequence number of the newest segment file that was, or is being, created in advance.
     preparing: u64,
     /// When the current segment is filled up to this offset, the file for the next segment is created.
     prepare_from: usize,
@@ -188,8 +188,8 @@ impl<V: Vfs> Log<V> {
 
     /// Returns a job that creates the file for the next segment in advance, if that file is due.
     ///
-    /// The job can run on another thread, and its result must be passed to [`Log::prepared`]. A write that needs the file before
-    /// that call fails, and has to be retried. If no job was requested, the write that needs the file creates it.
+    /// The job can run on another thread, and its result must be passed to [`Log::prepared`]. Until then, a write that needs the
+    /// file fails and has to be retried. If no job was requested, such a write creates the file itself.
     pub fn preparation(&mut self) -> Option<impl FnOnce() -> io::Result<Arc<V::File>> + Send + use<V>> {
         let sequence = self.current().sequence + 1;
         if self.next.is_some() || self.preparing == sequence || self.offset < self.prepare_from {
@@ -298,7 +298,7 @@ fn create<V: Vfs>(vfs: &V, sequence: u64, bytes: usize) -> io::Result<Arc<V::Fil
     let file = match vfs.create(&name, bytes as u64) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => vfs.open(&name)?,
         Err(error) => {
-            // Remove the file, which may have only a part of its space. The removal fails harmlessly if it was not created.
+            // Remove the file, because its space may be only partly reserved. If the file was never created, the removal fails harmlessly.
             vfs.remove(&name).ok();
             return Err(error);
         }

@@ -72,13 +72,14 @@ pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Most messages with entries in flight to one follower. This equals the limit for appends in flight.
 const MESSAGES_IN_FLIGHT_MAX: usize = 64;
 
-/// Most bytes of payloads that may wait for a follower's disk, which is as much as a leader sends without a confirmation.
+/// Limit on the bytes of payloads that wait to be written to a follower's disk. A leader sends at most this much without an
+/// acknowledgement.
 ///
 /// Further entries are dropped, and the leader sends them again. The limit is needed because the leader keeps sending with every
 /// heartbeat, although the follower's disk may be full for days.
 const UNWRITTEN_BYTES_MAX: usize = MESSAGES_IN_FLIGHT_MAX * MESSAGE_BYTES_MAX;
 
-/// One write to the log holds about as many bytes of entries as this many full messages.
+/// One write to the log holds about this many full messages of entries.
 const WRITE_MESSAGES_MAX: usize = 8;
 
 /// The log index at which a newly founded cluster begins. It isn't zero, so that a member that joins with an empty log always
@@ -98,7 +99,7 @@ pub struct Settings {
     pub id: u64,
     /// Ticks without a message from the leader after which a member calls for an election.
     pub election_ticks: usize,
-    /// A number that no earlier run of this member has used.
+    /// Identifies this run of the process. No earlier run of this member has used the same number.
     pub run: u64,
     /// Bytes of the log that are kept for followers that fall behind. A follower that is further behind receives a snapshot.
     pub log_bytes_kept: usize,
@@ -110,15 +111,15 @@ pub struct Settings {
     pub learners_max: usize,
     /// Ticks for which a quorum must have been connected before a membership change, see [`crate::store::Config::connected_for`].
     pub connected_ticks: Option<u64>,
-    /// Digest of a state that has applied no entry yet, see [`crate::membership::Lineage`]; zero if it is unknown.
+    /// Digest of the initial state, before any entry was applied (see [`crate::membership::Lineage`]). Zero if it is unknown.
     pub founding: u64,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(
-        "the raft log begins after entry {log}, but the stored data contains entries only up to {state}: restore both from one backup, or \
-         remove both and join again"
+        "the raft log begins after entry {log}, but the stored data contains entries only up to {state}. Restore the log and the \
+         data from the same backup, or remove both and join the cluster again"
     )]
     StateBehind { log: u64, state: u64 },
     #[error(
@@ -163,7 +164,7 @@ pub struct Machine<F: VfsFile> {
     persisted: u64,
     /// Term and vote that are on disk.
     persisted_vote: (u64, u64),
-    /// Messages that are held back until the state that they promise is on disk, each with the number of its `Ready`.
+    /// Messages that must wait until the state that they confirm is on disk. Each has the number of its `Ready`.
     held: VecDeque<(u64, eraftpb::Message)>,
     committed: u64,
     delivered: u64,
@@ -171,9 +172,10 @@ pub struct Machine<F: VfsFile> {
     unapplied: VecDeque<(u64, usize)>,
     unapplied_bytes: usize,
     role: Role,
-    /// Number of the next early election attempt since the leader's process exited. `None` if no leader has exited yet.
+    /// Number of the next election attempt after the leader's process has exited. These attempts do not wait for the election
+    /// timeout. `None` if no leader has exited yet.
     call: Option<u32>,
-    /// Ticks for which an election has been due and was put off.
+    /// Number of ticks by which a due election has been postponed.
     put_off: u64,
     /// The earliest tick at which a witness may try again to hand the leadership over.
     relieved_not_before: u64,
@@ -309,7 +311,7 @@ impl<F: VfsFile> Machine<F> {
         self.turn();
     }
 
-    /// Returns false if this member needs no ticks: it leads, it is the only member, and no read is to be tried again.
+    /// Returns false if this member needs no ticks: it is the leader and the only member, and no read has to be retried.
     pub fn needs_ticks(&self) -> bool {
         !self.is_alone() || self.node.raft.state != StateRole::Leader || self.reads.is_asking()
     }
@@ -389,7 +391,7 @@ impl<F: VfsFile> Machine<F> {
         }
     }
 
-    /// Queues a message of a kind that raft-rs doesn't know.
+    /// Queues a message of one of our own kinds, which raft-rs doesn't know.
     fn tell(&mut self, to: u64, kind: u32, index: u64) {
         let (from, term) = (self.settings.id, self.node.raft.term);
         self.messages.push(wire::Message { kind, to, from, term, index, ..wire::Message::default() });
@@ -481,10 +483,10 @@ impl<F: VfsFile> Machine<F> {
         self.node.mut_store().start_after(start);
     }
 
-    /// The last entry that all reachable followers have. Unreachable followers receive a snapshot when they are back.
+    /// Index of the last entry that all reachable followers have. Unreachable followers receive a snapshot when they are back.
     ///
-    /// A follower that is receiving a snapshot counts with the snapshot's index. It needs the entries after that index, or it
-    /// would have to install another snapshot.
+    /// For a follower that is receiving a snapshot, the snapshot's index is used. The follower needs the entries after that index,
+    /// or it would have to install another snapshot.
     fn followers_have(&self) -> u64 {
         let raft = &self.node.raft;
         let others = raft.prs().iter().filter(|(id, _)| raft.state == StateRole::Leader && self.hears(**id));
@@ -564,7 +566,7 @@ impl<F: VfsFile> Machine<F> {
             let kind =
                 if entry.entry_type == EntryType::EntryConfChange { Kind::Change } else { Kind::Entry };
             if kind == Kind::Change {
-                // A membership change must not be on disk without a commit index that covers the previous change. Otherwise, after a
+                // A membership change may be on disk only together with a commit index that covers the previous change. Otherwise, after a
                 // restart, members that are no longer voters would count as voters.
                 let vote = self.vote_up_to(entry.index - 1);
                 self.open_write().records.push(vote);
@@ -596,7 +598,7 @@ impl<F: VfsFile> Machine<F> {
     }
 
     fn persisted(&mut self, number: u64) {
-        // A `Ready` with nothing to write is persisted as soon as everything before it is.
+        // A `Ready` with nothing to write counts as persisted as soon as all earlier `Ready`s are on disk.
         let number = if self.nothing_to_write() { self.ready } else { number };
         if number > self.persisted {
             self.persisted = number;

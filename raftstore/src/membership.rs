@@ -1,8 +1,8 @@
-//! Members of the cluster as a value, and the rules for changing it.
+//! The cluster's membership as a plain value, and the rules for changing it.
 //!
-//! Every member computes the same [`Membership`] from the same log entries: [`Membership::after`] is pure. Whether a change is
-//! wise at this moment (enough members connected, a learner that has caught up) is decided by the leader in
-//! [`crate::machine`] before it proposes the change. The rules and their order follow etcd's.
+//! Every member computes the same [`Membership`] from the same log entries: [`Membership::after`] is pure. Before the leader
+//! proposes a change, it checks in [`crate::machine`] that the change is safe at this moment: enough members are connected, and
+//! a learner has caught up. The rules and their order follow etcd's.
 
 use crate::rules::{Rule, broken};
 use prost::Message;
@@ -53,7 +53,7 @@ pub struct Membership {
     pub members: Vec<Member>,
     #[prost(uint64, repeated, tag = "2")]
     pub removed: Vec<u64>,
-    /// `None` until the first leader has named the history, and in a membership written by a release without lineages.
+    /// Identifies the cluster's history. `None` until the first leader has set it, and in a membership written by an older release.
     #[prost(message, optional, tag = "3")]
     pub lineage: Option<Lineage>,
 }
@@ -65,7 +65,7 @@ pub struct Lineage {
     /// Digest of the state that the founders began with.
     #[prost(fixed64, tag = "1")]
     pub founding: u64,
-    /// A number that the first leader chooses. Each founding of a cluster gets a different name.
+    /// A number that the first leader chooses. It is different each time that a cluster is founded.
     #[prost(fixed64, tag = "2")]
     pub name: u64,
 }
@@ -186,8 +186,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// True if the membership already reflects this change. This recognizes a retry that is refused only because the first
-    /// attempt succeeded. That happens when the leader goes away before it answers.
+    /// True if the membership already reflects this change. This detects a retry that is refused only because the first attempt
+    /// succeeded. Such a retry happens when the leader fails before it answers.
     pub fn shows(&self, change: &Change) -> bool {
         match change {
             Change::Add(member) => {
@@ -200,7 +200,7 @@ impl Membership {
         }
     }
 
-    /// The member with these peer URLs that was added and has not started yet.
+    /// Returns the member with these peer URLs, if it has been added but has not started yet.
     pub fn added(&self, peer_urls: &[String]) -> Option<&Member> {
         self.members.iter().find(|member| member.peer_urls == peer_urls && !member.has_started())
     }

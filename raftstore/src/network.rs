@@ -44,11 +44,12 @@ const QUEUE_MESSAGES_MAX: usize = 1024;
 /// Most received messages queued for the store. When the queue is full, reading pauses, and the senders' queues fill.
 const ARRIVALS_MAX: usize = 1024;
 
-/// Most connections from other members that have completed their greeting. Further connections are closed.
+/// Limit on connections from other members, counted once the greeting (the first message) is complete. Further connections are
+/// closed.
 const CONNECTIONS_MAX: usize = 256;
 
-/// Most callers that have not completed their greeting. When another caller arrives, the oldest caller is disconnected. Members
-/// greet at once, so silent callers cannot keep a member out.
+/// Limit on callers that have not completed their greeting (the first message). When another caller arrives, the oldest caller
+/// is disconnected. Members send their greeting at once, so silent callers cannot lock a member out.
 const CALLERS_MAX: usize = 64;
 
 /// Most file descriptors that a member's connections use, including an allowance for outgoing connections.
@@ -118,9 +119,9 @@ pub struct Local {
     pub arrivals: mpsc::Sender<Arrival>,
     membership: Mutex<Membership>,
     members_changed: watch::Sender<()>,
-    /// A snapshot that was interrupted. The connection that receives chunks holds the lock.
+    /// The received part of an interrupted snapshot transfer. The connection that receives chunks holds the lock.
     partial: tokio::sync::Mutex<Option<transfer::Partial>>,
-    /// Changes with each connection that brings a snapshot.
+    /// Notified each time that a new connection starts to send a snapshot.
     snapshot_connected: watch::Sender<()>,
     /// Term of the newest leader that has sent a snapshot. Snapshots from earlier leaders are refused.
     snapshot_term: AtomicU64,
@@ -135,7 +136,7 @@ pub struct Network {
     peers: BTreeMap<u64, Peer>,
     pub arrivals: mpsc::Receiver<Arrival>,
     tasks: JoinSet<()>,
-    /// Snapshots on their way, by receiver.
+    /// Running snapshot transfers, by receiver.
     snapshots: BTreeMap<u64, JoinSet<()>>,
 }
 
@@ -240,7 +241,7 @@ impl Network {
         }
     }
 
-    /// Reconnects at once, without waiting for the backoff, to a member that was unreachable and has just connected.
+    /// Skips the backoff and reconnects at once. Called when a member that was unreachable has just connected to this member.
     pub fn call_back(&self, id: u64) {
         if let Some(peer) = self.peers.get(&id) {
             peer.remote.is_back.notify_waiters();
@@ -331,8 +332,8 @@ async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::
                     error => matches!(error, ConnectError::Timeout),
                 };
                 let error = error.to_string();
-                // Log the first failure, and after that only a refusal that is new. Different network errors alternate, so logging each
-                // change would fill the log.
+                // Log the first failure. After that, log only refusals that differ from the last logged failure. Different network errors
+                // alternate, so logging each change of the error would fill the log.
                 if logged.as_ref().is_none_or(|logged| *logged != error && !is_of_network) {
                     tracing::warn!(member = format_args!("{:x}", remote.id), error = %error, "cannot reach another member");
                     logged = Some(error);
@@ -463,7 +464,7 @@ impl Local {
 
 async fn serve(local: Arc<Local>, greeting: Greeting, connection: Connection) {
     let from = greeting.from;
-    // Only the connection of the urgent channel decides whether the member counts as connected.
+    // A member has several connections. Only the one for `Channel::Urgent` decides whether the member counts as connected.
     let is_urgent = greeting.channel == Channel::Urgent;
     if is_urgent {
         local.state_machine.observe(Measured::Connected { here: local.member, from });

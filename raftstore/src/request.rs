@@ -47,14 +47,14 @@ enum Asker {
 }
 
 impl Question {
-    /// Turns the question into a request to this member itself.
+    /// Turns this outgoing request into an incoming request, for the case that this member asks itself.
     pub fn ask_here(self, from: u64) -> Request {
         Request { from, body: self.body, reply: Reply { id: 0, asker: Some(Asker::Here(self.answer)) } }
     }
 }
 
 impl Reply {
-    /// The reply to request `id` of a connection.
+    /// Creates the handle for replying to request `id` on a connection.
     pub(crate) fn over(answers: mpsc::Sender<(u64, Option<Bytes>)>, id: u64) -> Reply {
         Reply { id, asker: Some(Asker::Connection(answers)) }
     }

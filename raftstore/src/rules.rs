@@ -30,15 +30,15 @@ pub enum Rule {
     AskBeforeReading,
     /// A read waits until everything that the quorum knew is applied.
     ApplyBeforeReading,
-    /// Each attempt of a read has a context of its own.
+    /// Each read index request has a unique context.
     FreshReadContexts,
-    /// The answer to a read attempt counts even if a later attempt has begun.
+    /// The answer to a read index request counts even if a later request has been sent.
     AcceptLateAnswers,
     /// After a restart, delivery continues after the last applied entry.
     ApplyOnce,
-    /// Membership changes in the log count after a restart.
+    /// Membership changes in the log still apply after a restart.
     RememberMembers,
-    /// A member answers the members that were added while it was away.
+    /// A member answers the members that were added while it was offline.
     AnswerNewMembers,
     /// A learner doesn't count for the quorum.
     LearnersDoNotVote,
@@ -46,13 +46,13 @@ pub enum Rule {
     AppendUnderOwnLeadership,
     /// An append is lost only when another entry has taken its place.
     LostMeansLost,
-    /// The log is purged only below what the state machine has synced.
+    /// The log is purged only up to the last entry that the state machine has synced.
     PurgeBelowDurable,
     /// Files are removed after the log's new start is on disk.
     SyncStartBeforeRelease,
     /// A new file's name is synced before the file is relied on.
     SyncNames,
-    /// Records of a torn batch never come back after the log is written again.
+    /// The records of a torn batch never reappear after new records have been written.
     CheckChain,
     /// The log is reset after a snapshot.
     ResetAfterSnapshot,
@@ -60,11 +60,11 @@ pub enum Rule {
     SnapshotMembership,
     /// An interrupted installation of a snapshot is completed after a restart.
     CompleteInstallation,
-    /// A state counts as complete if it lacks only membership changes and first entries of leaders.
+    /// A state counts as complete if it lacks only membership changes and the empty first entries of new leaders.
     KnowNeededState,
     /// A leader that makes no progress steps down in favour of members that can make progress.
     YieldWhenStalled,
-    /// A heartbeat commits only entries that are known to be the leader's.
+    /// A heartbeat commits only entries that are known to match the leader's log.
     CommitCheckedEntries,
     /// Members ignore messages from members with another history.
     KeepHistoriesApart,

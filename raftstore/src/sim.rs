@@ -195,7 +195,7 @@ enum Happening {
 
 struct Client {
     random: Random,
-    /// The operation that the client waits for, and the highest index in any answer at the time when the operation began.
+    /// The operation that the client waits for, and the highest index that any client had seen when the operation began.
     waits: Option<(u64, u64)>,
 }
 
@@ -230,7 +230,7 @@ impl<'a> World<'a> {
     fn new(plan: &Plan, new_data: NewData<'a>) -> World<'a> {
         let mut random = Random::new(plan.seed);
         let members: Vec<Member> = founders(plan);
-        // The last register has this value at the founding.
+        // The value of each founder's last register when the cluster is founded.
         let founding = |id| match plan.trouble.contains(&Trouble::OtherFounder) {
             true if id == 1 && plan.founders > 1 => 8 * (plan.seed % 2),
             true => 7,
@@ -320,7 +320,7 @@ impl<'a> World<'a> {
         self.agenda.insert((self.now + delay, self.planned), happening);
     }
 
-    /// Ends all trouble and starts every member that belongs to the cluster.
+    /// Ends all faults, and starts every member that belongs to the cluster.
     fn calm_down(&mut self) {
         self.calm = true;
         self.cuts.clear();
@@ -331,7 +331,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// True if clients have written since the trouble ended, and every member has everything and has answered its readers.
+    /// True if clients have written since the faults ended, and every member has all entries and has answered its readers.
     fn has_recovered(&self, calm_from: u64) -> bool {
         let last = self.checker.last();
         let waits = self.clients.iter().any(|client| client.waits.is_some());
@@ -357,8 +357,8 @@ impl<'a> World<'a> {
             && members.iter().any(|one| !one.is_witness() && !one.learner && !self.nodes[&one.id].has_refused)
     }
 
-    /// True if a removal that was in progress has left too few healthy voters besides a damaged member. Such a cluster has to
-    /// wait, because entries that only the damaged member had acknowledged could be missing.
+    /// True if one member is damaged, and a removal that was in progress has left too few other healthy voters. Such a cluster has
+    /// to wait, because entries that only the damaged member had acknowledged could be missing.
     fn has_lost_quorum(&self) -> bool {
         let runs = || self.nodes.values().filter_map(|node| node.run.as_ref());
         let votes = |id: u64| {

@@ -1,4 +1,4 @@
-//! Start of a member: founds a cluster, joins one, or goes on with the log in the directory.
+//! Start of a member: creates a cluster, joins a cluster, or continues with the log in the directory.
 //!
 //! The steps are ordered so that a crash between any two of them leaves a directory from which the same start succeeds.
 
@@ -25,9 +25,9 @@ use std::time::Duration;
 /// How a member starts in an empty directory. It is ignored if the directory already has a log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Start {
-    /// Go on with the log in the directory; fail if it is empty.
+    /// Continue with the log in the directory. Fail if the directory is empty.
     Existing,
-    /// Found a cluster with these members. Every founder must be given the same members, in any order.
+    /// Create a cluster with these members (the founders). Every founder must be given the same members, in any order.
     Found { id: u64, members: Vec<Member> },
     /// Join a cluster that has already added this member.
     Join { id: u64, cluster: u64, members: Vec<Member> },
@@ -54,8 +54,8 @@ pub enum PrepareError {
     #[error(transparent)]
     Log(#[from] OpenError),
     #[error(
-        "{damage}: if there are other members, remove this member from the cluster (`etcdctl member remove {member:x}`, or \
-         `k0s etcd leave --peer-address ADDRESS`) and join again with an empty data directory; otherwise restore a backup"
+        "{damage}: if there are other members, remove this member from the cluster (`etcdctl member remove {member:x}`, or `k0s etcd \
+         leave --peer-address ADDRESS`) and join again with an empty data directory. If this is the only member, restore a backup"
     )]
     Unrepairable { damage: Damage, member: u64 },
     #[error("{dir} contains no raft log: create a cluster or join one")]
@@ -66,13 +66,13 @@ pub enum PrepareError {
     )]
     Lost { dir: String },
     #[error(
-        "{dir} was prepared to join a cluster, so it cannot create one: join with a new token, or empty the directory"
+        "{dir} was prepared to join a cluster, so it cannot be used to create a new cluster: join with a new token, or empty the directory"
     )]
     Joining { dir: String },
     #[error("the data of this member is lost, and no other member has it: restore a backup")]
     Alone,
     #[error(
-        "this member has not received the cluster's data yet, so force-new-cluster would make an empty cluster: start it without that setting"
+        "this member has not received the cluster's data yet, so force-new-cluster would make an empty cluster: start the member without that setting"
     )]
     NothingReceived,
     #[error("member {0:x} is not in the list of members")]
@@ -83,11 +83,11 @@ pub enum PrepareError {
     Bootstrapped(u64),
     #[error("no member of the cluster answers at {urls}: {error}")]
     NoAnswer { urls: String, error: ConnectError },
-    #[error("the cluster has no member at {0}: add it first, with `etcdctl member add`")]
+    #[error("the cluster has no member at {0}: add this member first, with `etcdctl member add`")]
     NotAdded(String),
 }
 
-/// Marks a directory as joining a cluster. From now on it can't found a cluster, not even after a crash.
+/// Marks a directory as joining a cluster. From now on the directory can't be used to create a cluster, not even after a crash.
 pub fn mark_joining(vfs: &impl Vfs) -> io::Result<()> {
     match Identity::read(vfs)? {
         Some(_) => Ok(()),
@@ -96,7 +96,7 @@ pub fn mark_joining(vfs: &impl Vfs) -> io::Result<()> {
 }
 
 impl Start {
-    /// Asks the other members for the facts that this member needs to join them, or to found a cluster with them.
+    /// Asks the other members for the facts that this member needs to join them, or to create a cluster with them.
     ///
     /// Fails if this member has taken part in the cluster before but has lost its log. Such a member has forgotten its votes and
     /// the entries that it confirmed, so writes could get lost.
@@ -122,7 +122,7 @@ impl Start {
     }
 }
 
-/// Refuses to found a cluster in which this member has taken part before. Unreachable members are assumed to be starting too.
+/// Refuses to create a cluster in which this member has taken part before. Unreachable members are assumed to be starting too.
 async fn check_unknown(
     id: u64,
     members: &[Member],
@@ -185,7 +185,7 @@ impl<V: Vfs> Prepared<V> {
         same.count() >= members.quorum()
     }
 
-    /// Returns the damage to the log, if [`repair`] cannot fix the log for a state machine that has applied up to `state`.
+    /// Returns the damage to the log, if [`repair`] cannot fix it. `state` is the last entry that the state machine has applied.
     pub fn damage(&self, state: Applied) -> Option<&Damage> {
         self.contents.hole.as_ref().filter(|_| repairs(self, state).is_err()).map(|hole| &hole.damage)
     }
@@ -227,7 +227,7 @@ pub fn prepare<V: Vfs>(vfs: V, start: &Start, segment_bytes: usize) -> Result<Pr
     };
     let begun = !contents.start.membership.is_empty();
     if identity == Some(Identity::Member(owner)) {
-        // The identity is written after the log's first records, so a crash cannot explain an empty log.
+        // The identity file is written after the log's first records, so a crash cannot explain an identity with an empty log.
         let is_lost = !begun && contents.hole.is_none();
         return if is_lost {
             Err(PrepareError::Lost { dir })
@@ -246,8 +246,8 @@ pub fn prepare<V: Vfs>(vfs: V, start: &Start, segment_bytes: usize) -> Result<Pr
     Ok(Prepared { owner, log, contents, given })
 }
 
-/// Removes the log of an attempt to join that ended before the identity was written, because the next attempt can have another
-/// id. The log is kept if the member has voted or received anything from a leader.
+/// Removes the log that an interrupted join left before it wrote the identity file, because the next join can use another
+/// member id. The log is kept if the member has voted or received anything from a leader.
 fn remove_unfinished<V: Vfs>(vfs: &V, owner: Owner, segment_bytes: usize) -> Result<(), PrepareError> {
     let (_, contents) = Log::open_with(vfs.clone(), owner, segment_bytes)?;
     let is_unused = contents.vote.term == 0 && contents.start.index == 0 && contents.entries.is_empty();
@@ -375,7 +375,7 @@ fn first_records(id: u64, start: &Start) -> Result<Vec<Record>, PrepareError> {
     let (index, term, members) = match start {
         Start::Existing | Start::Ask { .. } => unreachable!("only a directory with an identity starts so"),
         Start::Found { members, .. } => (FOUNDING_INDEX, FOUNDING_TERM, members),
-        // The leader sends a snapshot with the state and the real membership. These members only supply the addresses.
+        // The leader sends a snapshot with the state and the real membership. Until then, `members` only supplies the addresses.
         Start::Join { members, .. } => (0, 0, members),
     };
     if !members.iter().any(|member| member.id == id) {

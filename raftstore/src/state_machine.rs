@@ -1,4 +1,4 @@
-//! The trait through which the store calls its user, who owns the replicated state.
+//! The trait through which the raft store calls the state machine, which owns the replicated state.
 
 use crate::event::Event;
 use crate::request::Request;
@@ -22,8 +22,8 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Begins a new file for a snapshot that the leader sends. It may block.
     fn receive_snapshot(&self) -> io::Result<Box<dyn SnapshotSink>>;
 
-    /// Called at each heartbeat. Returns false if the previous call woke the state machine, but the state machine has made no
-    /// progress since then. It must not block.
+    /// Called at each heartbeat to detect a hanging state machine. Returns false if the previous call woke the state machine,
+    /// but the state machine has made no progress since then. It must not block.
     fn works(&self) -> bool {
         true
     }

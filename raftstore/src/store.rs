@@ -36,10 +36,10 @@ use tokio::sync::{Notify, oneshot};
 /// commands in its own queue.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
-/// The log is purged in this many steps per segment.
+/// The log is purged in this many steps per segment (one file of the log).
 ///
-/// The next file is created when the current segment is half full. Small steps free the oldest file before then, so that file is
-/// recycled instead. Recycling is faster, because each sync of a new file also writes the file system's journal.
+/// The next file is needed when the current segment is half full. With small steps, the oldest file is free by then, and is reused
+/// instead of creating a new file. Reuse is faster, because each sync of a new file also writes the file system's journal.
 const PURGES_PER_SEGMENT: usize = 8;
 
 pub struct Config {
@@ -57,8 +57,8 @@ pub struct Config {
     /// Maximum number of learners that the cluster may have at a time.
     pub learners_max: usize,
     /// A member is added or removed only if a quorum of the resulting membership has been connected for this long. With zero,
-    /// only the quorum right after the change counts, so learners can always be added. `None` turns the check off, and a change
-    /// may then cost the cluster its quorum.
+    /// the check requires only that a quorum exists right after the change, so learners can always be added. `None` turns the
+    /// check off, and a change may then cost the cluster its quorum.
     pub connected_for: Option<Duration>,
     /// Certificate for the connections to and from other members. Needed if the members' peer URLs begin with `https`.
     pub tls: Option<TlsFiles>,
@@ -101,7 +101,7 @@ struct Shared {
     in_flight: AtomicUsize,
     /// True while the log waits for space on the disk.
     is_stalled: AtomicBool,
-    /// Set when this member's data is found to differ from the majority's data, and cleared when it has been replaced.
+    /// Set when this member's data is found to differ from the majority's data, and cleared when the data has been replaced.
     differs: AtomicBool,
     /// A copy of the leader's id in `view`, which callers can read for each request without a lock.
     leader: AtomicU64,
@@ -269,7 +269,8 @@ impl Handle {
         self.tell(|inbox| inbox.is_full = is_full);
     }
 
-    /// True while the log waits for space on its disk: appends get no outcome. The state machine is woken when this changes.
+    /// True while the log waits for space on its disk. During that time, appends get no outcome. The state machine is woken when
+    /// this value changes.
     pub fn is_stalled(&self) -> bool {
         self.shared.is_stalled.load(Ordering::Relaxed)
     }
@@ -353,7 +354,7 @@ pub fn open(config: Config) -> Result<Stopped, OpenStoreError> {
     open_with_segments(config, SEGMENT_BYTES)
 }
 
-/// Like [`open`], with another size for the files of the log. The amount of the log that is kept for followers scales with it.
+/// Like [`open`], with another size for the files of the log. With larger files, more of the log is kept for followers.
 ///
 /// # Errors
 /// As [`open`].
@@ -379,21 +380,21 @@ impl Stopped {
         self.url = url;
     }
 
-    /// True if this member has founded the cluster together with others, and has got no snapshot since.
+    /// True if this member has created the cluster together with other members, and has received no snapshot since then.
     pub fn is_cofounder(&self) -> bool {
         let start = &self.prepared.contents.start;
         let founders = Membership::decode(&start.membership[..]).unwrap_or_default().members;
         start.index == FOUNDING_INDEX && founders.len() > 1
     }
 
-    /// Sets the digest of the state with which a founder begins, before it has applied any entry.
+    /// Sets the digest of the initial state of a member that creates a cluster: its state before it has applied any entry.
     /// See [`crate::membership::Lineage`].
     pub fn found_on(&mut self, digest: u64) {
         self.founding = digest;
     }
 
-    /// The last entry that was meant for the state machine and has been purged from the log. The state must already contain all
-    /// entries up to this index.
+    /// Index of the last purged log entry that was meant for the state machine. The state must already contain all entries up to
+    /// this index.
     pub fn forgotten(&self) -> u64 {
         needed(&self.prepared.contents.start)
     }
@@ -479,9 +480,9 @@ impl Stopped {
 /// Ends the process of a member whose history differs from that of the other members. Its data is left unchanged.
 pub fn stop_diverged(cause: &dyn std::fmt::Display, member: u64) -> ! {
     let reason = format!(
-        "{cause}. The data of this member is unchanged. To keep the data of the others, remove this member from their cluster \
+        "{cause}. The data of this member is unchanged. To keep the data of the other members, remove this member from their cluster \
          (`etcdctl member remove {member:x}`, or `k0s etcd leave --peer-address ADDRESS`) and let it join again with an empty data \
-         directory. To keep the data of this member, stop the others and start it with force-new-cluster"
+         directory. To keep the data of this member, stop the other members and start this member with force-new-cluster"
     );
     console::stop_process("stopping: this member and the others have different histories", &reason)
 }

@@ -41,7 +41,7 @@ pub struct Message {
     /// The sender's data is damaged, so it needs a snapshot that reaches at least this index.
     #[prost(uint64, tag = "13")]
     pub request_snapshot: u64,
-    /// Identifies the sender's history. `None` if the sender runs a release without lineages.
+    /// Identifies the sender's history. `None` if the sender runs an older release, which does not send this field.
     #[prost(message, optional, tag = "14")]
     pub lineage: Option<Lineage>,
 }
@@ -80,7 +80,8 @@ const KINDS: [(u32, MessageType); 11] = [
     (11, MessageType::MsgRequestPreVoteResponse),
 ];
 
-/// The sender has lost the entries after `index`, which it once confirmed. This kind and those below are unknown to raft-rs.
+/// The sender has lost the entries after `index`, although it had confirmed them. raft-rs does not know this message kind, or
+/// the kinds below.
 pub const LOST_ENTRIES: u32 = 12;
 
 /// The sender's disk is full.
@@ -110,7 +111,7 @@ pub const WAITING: u32 = 20;
 /// A large message that tests a link. The leader sends it with index 0, and the follower sends it back with index 1.
 pub const PROBE: u32 = 21;
 
-/// Carries only the sender's lineage.
+/// Carries only the sender's lineage, which identifies its history.
 pub const LINEAGE: u32 = 22;
 
 impl Message {

@@ -30,7 +30,7 @@ pub struct Roles {
 pub enum Scope {
     /// Requirements of a node.
     Start,
-    /// Requirements of a node, and kernel options that only some networks and services use.
+    /// Requirements of a node, and also the kernel options that only some networks and services use.
     Everything,
 }
 

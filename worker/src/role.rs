@@ -4,10 +4,10 @@
 //! kernel, iptables ─► connection ─► containerd ─► image bundles ─┬─► name claim ─► kubelet ─► readiness
 //!                          └─► controller ports ─► worker profile ┘
 //! ```
-//! A start has three steps: `resolved` completes the [`Config`], `assembly` starts containerd and gets the worker profile, and `running`
-//! starts the kubelet and keeps the node working. [`Worker::stop`] defines the order in which the parts stop.
+//! A start has three steps, each in its own module: `resolved` completes the [`Config`], `assembly` starts containerd and gets the worker
+//! profile, and `running` starts the kubelet and keeps the node working. [`Worker::stop`] defines the order in which the parts stop.
 //!
-//! Invariant: only a shutdown of the machine stops the pods. Stopping, killing or restarting k0s, containerd or the kubelet leaves them
+//! Invariant: only a shutdown of the machine stops the pods. Stopping, killing or restarting k0s, containerd or the kubelet leaves the pods
 //! running, and the next start finds them again. The crate `controller` runs this role in the same process as a control plane, or alone.
 
 mod assembly;

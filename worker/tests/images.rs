@@ -51,7 +51,7 @@ async fn images_are_pinned_as_long_as_a_file_has_them() {
     bundles.look().await;
     assert_eq!(containerd.pinned().await, ["example.com/a:2", "example.com/b:1", "example.com/c:1"]);
 
-    // Cause a failure that has nothing to do with the files: containerd is unreachable.
+    // Cause a failure that is unrelated to the files, by making containerd unreachable.
     fs::remove_file(dir.path().join("images/late.tar")).unwrap();
     write("new.tar", archive(name, "example.com/d:1"));
     let socket = std::mem::replace(&mut bundles.socket, dir.path().join("missing"));

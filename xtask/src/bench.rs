@@ -18,10 +18,10 @@ pub struct Options {
     /// Rounds [default: 5, quick: 1]
     #[arg(long)]
     rounds: Option<u32>,
-    /// Rows of the goals to measure, for example 7,8,9 [default: all]
+    /// Row numbers in the table of performance goals to measure, for example 7,8,9 [default: all]
     #[arg(long)]
     rows: Option<String>,
-    /// Members of etcd and of our raft store; with more than one, the other servers are left out
+    /// Number of members of etcd and of our raft store; with more than one member, the other servers are left out
     #[arg(long, default_value_t = 1)]
     members: u32,
 }

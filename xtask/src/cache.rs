@@ -1,7 +1,7 @@
 //! Directory of finished upstream programs and images, outside every checkout.
 //!
 //! Invariant: an entry that has its final name is complete. It is filled under another name and then renamed, while a lock file
-//! for the final name is held. So an interrupted call cannot publish half an entry, and concurrent calls do not build it twice.
+//! for the final name is held. So an interrupted call cannot publish half an entry, and concurrent calls do not build an entry twice.
 //! Callers name an entry with a [`key`], a hash of everything that its content depends on.
 
 use std::env;
@@ -16,7 +16,7 @@ const KEY_HEX_DIGITS: usize = 16;
 #[derive(Debug)]
 pub struct Cache {
     dir: PathBuf,
-    /// If false, a missing entry is an error instead of being built.
+    /// If true, a missing entry is built. If false, a missing entry is an error.
     fills: bool,
 }
 

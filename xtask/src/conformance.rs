@@ -17,8 +17,8 @@ use crate::cache::Cache;
 use crate::versions::Versions;
 use crate::{cargo, images, upstream};
 
-/// Tests that cannot pass here. In this order, they need a second node (two tests), an image with a setuid program, the error
-/// text of BusyBox's shell, and a registry (two tests).
+/// Tests that cannot pass in this cluster. In the order of this list, they need a second node (two tests), an image with a setuid
+/// program, the error text of BusyBox's shell, and a registry (two tests).
 const SKIPPED: &str = "at least two untainted nodes|should rollback without unnecessary restarts|\
                        should not allow privilege escalation when false|\
                        should not write to root filesystem|pull policy of Always|\

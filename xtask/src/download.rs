@@ -1,8 +1,8 @@
 //! Installs official release binaries instead of compiling them.
 //!
 //! Nothing is installed unless every program has the expected SHA-256. That is the digest pinned in `versions.toml`, or else the digest
-//! that the server publishes beside the program (which protects against damage, not against a malicious server). Files that an
-//! interrupted call has downloaded are kept apart, and the next call completes them.
+//! that the server publishes beside the program (which protects against damage, not against a malicious server). Partial downloads
+//! of an interrupted call are kept in a separate place, and the next call completes them.
 //! curl does the transfer: it knows the user's proxies and certificates, and keeps an HTTP and TLS stack out of xtask.
 
 use std::fs::{self, File, Permissions};
@@ -19,7 +19,7 @@ use crate::cache::{self, Cache};
 use crate::cargo;
 use crate::versions::{Download, Group};
 
-/// Limit on the number of times that a broken transfer is resumed. Each attempt must have received something.
+/// Limit on the number of times that a broken transfer is resumed. A transfer is resumed only if its last attempt received data.
 const RESUMPTIONS_MAX: u32 = 20;
 /// When `make run` chooses its programs, a server that takes longer than this to answer counts as unreachable.
 const PROBE_SECONDS: &str = "4";

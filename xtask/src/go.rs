@@ -147,8 +147,8 @@ fn go_with_flags(group: &Group, patched: Option<&Patched>, command: &[&str]) -> 
         .args(command)
         .args(FLAGS)
         .args(["-tags", &group.tags.join(",")])
-        // The compiler is faster when it collects garbage less often. The linker determines the peak memory, and it needs hardly
-        // more with `GOGC=400` than with 200.
+        // The compiler is faster when it collects garbage less often. The peak memory usage comes from the linker, which needs
+        // hardly more memory with `GOGC=400` than with 200.
         .env("GOGC", "400")
         .env("GOARCH", Arch::target().name())
         .envs((!Arch::target().is_host()).then(|| ("CC", Arch::target().cc())))

@@ -259,8 +259,8 @@ impl Sources {
             let mut recipe = format!("{layer:?}");
             for (group, program) in layer.programs.values().map(|name| group_and_program(name)) {
                 let group = versions.group(group)?;
-                // The compiler is unknown for programs from `--from` and for C programs, so hash their bytes. The C program `pause` then
-                // gets a tag per architecture, which is fine because each node chooses its own pause image.
+                // For programs from `--from` and for C programs, the compiler is unknown, so hash the program's bytes. The C program `pause`
+                // then gets a different tag on each architecture, which is fine because each node chooses its own pause image.
                 recipe += &match group.given.is_some() || group.packages[program].ends_with(".c") {
                     true => cache::key(&[&files::read(&sources.groups[&group.name].join(program))?]),
                     false => go.recipe(group)?,

@@ -50,7 +50,7 @@ struct Cli {
     /// Architecture to build programs, images and bundles for [default: this machine's]
     #[arg(long, global = true)]
     arch: Option<Arch>,
-    /// Directory with official programs, which bundle, images and node take instead of building them
+    /// Directory with official programs, which the tasks bundle, images and node use instead of building the programs
     #[arg(long, global = true, value_name = "DIR")]
     from: Option<PathBuf>,
     /// Fail instead of building or downloading a program or an image that the cache lacks
@@ -79,7 +79,7 @@ enum Task {
         #[arg(long)]
         probe: bool,
     },
-    /// Serve an HTTP proxy on the loopback of the isolated host that xtask/host.sh starts with DIR, for make run
+    /// For make run: serve an HTTP proxy on the loopback address of the isolated host that xtask/host.sh starts with DIR
     Proxy { dir: PathBuf, port: u16 },
     /// Build the system images as one file that k0s imports, and print its path
     Images {
@@ -99,7 +99,7 @@ enum Task {
     Release(release::Options),
     /// Copy the programs of a node and the system images to a directory, as `k0s fetch` needs them
     Programs { dir: PathBuf },
-    /// Build the programs that tests and benchmarks compare ours with (etcd, etcdctl, etcdutl, Go kine) and print the directory
+    /// Build the programs that tests and benchmarks compare our programs with (etcd, etcdctl, etcdutl, Go kine) and print the directory
     Peers,
     /// Build the add-ons that the manual recommends, and print the directory with their charts and images
     Addons,

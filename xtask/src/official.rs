@@ -1,4 +1,4 @@
-//! `--from DIR`: uses programs that others have built instead of our own builds, in the k0s binary and in the images.
+//! `--from DIR`: the k0s binary and the images get programs that others have built, instead of our own builds.
 //!
 //! All Kubernetes programs must be present and of the same release. containerd, runc, Helm and konnectivity are built if missing.
 

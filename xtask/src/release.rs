@@ -124,7 +124,7 @@ pub fn image(root: &Path, cache: &Cache, versions: &Versions, given: Option<Path
     images::of_k0s(cache, versions, &root.join("upstream"), &k0s, &path).map(|()| path)
 }
 
-/// The URL goes between single quotes in the install script.
+/// Validates the URL, which is inserted between single quotes in the install script.
 fn url(text: &str) -> Result<String, &'static str> {
     let is_plain = !text.contains(|letter: char| letter == '\'' || letter.is_whitespace());
     (text.contains("://") && is_plain).then(|| text.to_owned()).ok_or("give a URL without quotes and spaces")

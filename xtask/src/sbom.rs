@@ -43,7 +43,7 @@ impl Materials {
         programs: impl Iterator<Item = &'a String>,
         dir: &Path,
     ) -> Result<()> {
-        // Skip C programs: each is a single file from a Go module that other programs list already.
+        // Skip C programs. Each of them is a single file from a Go module that is already listed for other programs.
         let in_go = programs.filter(|program| !group.packages[*program].ends_with(".c"));
         self.go_programs.extend(in_go.map(|program| dir.join(program)));
         if !group.libraries.packages.is_empty() {
@@ -54,7 +54,7 @@ impl Materials {
     }
 }
 
-/// A library or program inside the bundle. The document lists parts in this type's sort order.
+/// A library or program inside the bundle. The bill of materials lists the parts in this type's sort order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Part {
     /// Package URL, which is unique.

@@ -117,8 +117,8 @@ fn require_release(go_mod: &GoMod, group: &Group, new: &str) -> Vec<String> {
 }
 
 /// Kubernetes develops its libraries in the `staging` directory of its main module, and publishes them as separate modules.
-/// Returns `go mod edit` flags that select the published modules, and that copy the settings that Go reads only from the main
-/// module.
+/// Returns `go mod edit` flags that select the published modules. The flags also copy those settings of Kubernetes' `go.mod` that
+/// Go reads only from the main module.
 fn follow_staging(upstream: &GoMod, new: &str) -> Vec<String> {
     let staging = upstream.replace.iter().filter(|replaced| replaced.new.path.starts_with("./staging/"));
     let version = format!("v0.{}", new.split_once('.').map_or(new, |(_, rest)| rest));

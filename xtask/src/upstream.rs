@@ -17,7 +17,7 @@ type Link = (String, PathBuf);
 /// Groups with the programs that k0s starts on a node.
 pub const NODE: &[&str] = &["containerd", "runc", "kubernetes", "konnectivity", "helm"];
 
-/// Directory for tests with programs as the Kubernetes project releases them.
+/// Name of the directory in which tests find the programs as the Kubernetes project releases them.
 const OFFICIAL: &str = "official";
 
 /// Returns a directory with every program of `groups`. For one group, this is the group's own directory. For several groups, it
@@ -44,8 +44,8 @@ pub fn for_first_pod(cache: &Cache, versions: &Versions) -> Result<PathBuf> {
     )
 }
 
-/// Directory with a node's programs as their projects publish them. konnectivity-server and iptables are not published. A mirror
-/// serves each file below the host name of its original server.
+/// Directory with a node's programs as their projects publish them. konnectivity-server and iptables are not published. On a
+/// `mirror`, the path of each file begins with the host name of its original server.
 pub fn published(cache: &Cache, versions: &Versions, mirror: Option<&str>) -> Result<PathBuf> {
     let mut links = Vec::new();
     for (group, base_url) in servers(versions, mirror) {

@@ -341,8 +341,8 @@ mod tests {
         );
     }
 
-    /// Checks that a `go.mod` has no excludes, and no replacements other than those of Kubernetes' libraries. Go then never
-    /// selects an older library than a module requires.
+    /// Checks that a `go.mod` has no excludes, and replaces only Kubernetes' libraries. Go then never selects an older version of a
+    /// library than a module requires.
     fn has_the_libraries_that_are_required(name: &str, go_mod: &str) {
         assert!(!go_mod.contains("\nexclude"), "{name} excludes a library");
         let kubernetes =

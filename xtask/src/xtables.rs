@@ -33,7 +33,7 @@ const LOADED: [&str; 7] = [
     "libxtables.so.12",
 ];
 
-/// The packages that both programs and their libraries are from.
+/// The Debian packages that contain the two iptables programs and their libraries.
 pub fn packages(cache: &Cache) -> Result<Vec<Package>> {
     Ok(unpack(cache)?.packages)
 }

@@ -23,8 +23,8 @@ fn mirror(status: u16) -> String {
     url
 }
 
-/// Runs the script. Returns the script's choice without the directory (or `refused`), and its message to the user. `data` is the
-/// release of an existing cluster, or empty.
+/// Runs the script. Returns the source that the script has chosen, without its directory (or `refused`), and the script's message to
+/// the user. `data` is the Kubernetes release of an existing cluster, or empty.
 fn choose(mirror_status: u16, data: &str, variables: &[(&str, &str)]) -> (String, String) {
     let home = TempDir::new().unwrap();
     let home = home.path();

@@ -173,7 +173,7 @@ fn offences(source: &Source, layers: &[impl AsRef<str>]) -> Vec<String> {
         existing.difference(&listed).map(|name| format!("{name} is in no layer")).collect();
     found.extend(listed.difference(&existing).map(|name| format!("{name} is no module")));
 
-    // The pairs with the most imports come first, so a cycle is reported where it is cheapest to cut.
+    // The module pairs with the most imports come first, so a cycle is reported at the pair that is cheapest to separate.
     let mut pairs = Vec::from_iter(source.imports_between_siblings());
     pairs.sort_by_key(|(_, places)| Reverse(places.len()));
     let mut allowed: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -327,7 +327,7 @@ impl Source {
         self.modules.iter().any(|(path, module)| is_compat(path) && module.items.contains(name))
     }
 
-    /// Adds the modules that `path` leads through to `passed`. If the whole path names a module, returns that module.
+    /// Adds to `passed` each module that `path` leads through. If the whole path names a module, returns that module.
     fn follow(
         &self,
         from: &[String],

@@ -33,7 +33,7 @@ fn one_place_sets_up_tls() {
 #[test]
 fn one_place_replaces_a_file() {
     let exceptions = [
-        // The real disks behind the traits that simulations replace.
+        // These files implement the disk traits for real disks. Simulations use other implementations.
         "raftstore/src/vfs.rs",
         "kine-rs/src/backend/raft/rowfiles/disk.rs",
         // After a crash, the next start needs the file under its old or its new name. `atomic_file::Draft` would remove it on an

@@ -64,7 +64,7 @@ impl Fixture {
         assert!(zip.status().unwrap().success());
     }
 
-    /// Creates a program of ours that links `modules`, pinned to their versions from before the upgrade.
+    /// Creates one of our Go programs that links `modules`, which are pinned to their versions from before the upgrade.
     fn pin(&self, name: &str, modules: &[&str], replaced: &str) {
         let (mut require, mut imports) = (String::new(), String::new());
         for module in modules {

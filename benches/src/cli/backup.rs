@@ -32,7 +32,7 @@ pub struct Options {
     work_dir: PathBuf,
     #[arg(long, default_value_t = 5)]
     rounds: u32,
-    /// Storages to which the data is moved in turn, starting from raft. The default has every pair of storages once
+    /// Storages to which the data is moved in turn, starting from raft. The default tries every pair of storages in both directions
     #[arg(
         long,
         value_delimiter = ',',

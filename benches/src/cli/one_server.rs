@@ -49,7 +49,7 @@ pub struct Growth {
     /// Sizes of the store to measure, as numbers of keys in ascending order
     #[arg(long, value_delimiter = ',', default_value = "100000,1000000,10000000")]
     keys: Vec<u64>,
-    /// Measure instead how long one member of a group of three takes to catch up with the keys that it has missed
+    /// Instead of the usual figures, measure how long a member of a three-member group takes to catch up after being down
     #[arg(long)]
     catch_up: bool,
 }

@@ -32,7 +32,7 @@ pub struct Options {
     /// Rounds [default: 5, quick: 1]
     #[arg(long)]
     rounds: Option<u32>,
-    /// Rows of the table of goals to measure, for example 7,8,9 [default: all, and some figures without a row]
+    /// Rows of the table of goals to measure, for example 7,8,9 [default: all rows, and some additional figures]
     #[arg(long, value_delimiter = ',')]
     rows: Vec<u32>,
     /// Servers to measure [default: all]. A row needs both of the servers that it compares

@@ -112,7 +112,7 @@ impl Client<'_> {
         Ok(header.map_or(0, |header| header.revision))
     }
 
-    /// Replaces one pod. The multiplier is a prime, so successive turns pick pods all over the key space.
+    /// Replaces one pod. The multiplier of `turn` is a prime, so successive calls pick pods all over the key space.
     async fn replace_pod(&mut self, turn: u64, pods: u64, event_lease: i64, mut due: Instant) -> Result<()> {
         let place = turn * 7_919 % pods;
         let name = |generation: u64| -> Bytes {

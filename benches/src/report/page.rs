@@ -43,7 +43,7 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Returns a copy of `runs` without the samples that no table shows, and without the runs that then have no samples.
+/// Returns a copy of `runs` with only the samples that appear in a table. Runs that have no such samples are left out.
 fn shown(runs: &[Run]) -> Vec<Run> {
     let is_shown = |at: usize, metric: Metric| {
         let mut tables = TABLES.iter().filter(|table| table.rows.iter().any(|row| row.0 == metric));
@@ -101,7 +101,7 @@ impl Figure {
         }
     }
 
-    /// The ratio of our store to the peer. Empty if either was not measured or is zero, or if the metric is itself a ratio.
+    /// The ratio of our store to the peer. Empty if one of the two values is missing or zero, or if the metric is itself a ratio.
     fn factor(&self, (ours, peer): (Kind, Kind)) -> String {
         let ratio = self.report.ratio(ours, peer, self.metric);
         ratio.filter(|ratio| ratio.is_finite() && self.metric.unit() != "x").map(grouped).unwrap_or_default()

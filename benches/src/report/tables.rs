@@ -28,7 +28,7 @@ pub struct Table {
     pub members: Members,
     /// Servers with their headings.
     pub columns: &'static [(Kind, &'static str)],
-    /// Our store and the other server whose ratio the table shows.
+    /// The two servers whose ratio the table shows: our store, and the server that it is compared with.
     pub factor: (Kind, Kind),
     pub rows: &'static [(Metric, &'static str)],
 }

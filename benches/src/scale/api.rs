@@ -76,7 +76,7 @@ impl Api {
             curl.arg(flag).arg(self.pki.join(file));
         }
         curl.arg(format!("https://127.0.0.1:{}{path}", self.port));
-        // curl gets its own process group, so that Ctrl-C does not kill it and look like a failed request.
+        // curl gets its own process group. Otherwise Ctrl-C would kill curl, which would look like a failed request.
         curl.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
         let output = curl.output().await.context("cannot run curl")?;
         ensure!(output.status.success(), "{request}: {}", String::from_utf8_lossy(&output.stderr).trim());
@@ -93,7 +93,7 @@ impl Reply {
         parsed.with_context(|| format!("{}: the reply could not be parsed", self.request))
     }
 
-    /// Fails unless the status is one of success.
+    /// Returns the body, or fails if the HTTP status is not a success.
     pub fn body(&self) -> Result<&[u8]> {
         let Self { request, status, body } = self;
         ensure!((200..300).contains(status), "{request}: status {status}: {}", String::from_utf8_lossy(body));

@@ -47,7 +47,8 @@ pub struct Cluster {
     members: Vec<Server>,
 }
 
-/// Resources that the datastore has used: those of the k0s process without its components, or the sum over external members.
+/// Resource usage of the datastore. This is the k0s process without its components, or the sum over the members of an external
+/// datastore.
 #[derive(Default)]
 pub struct Cost {
     pub cpu: Duration,
@@ -200,7 +201,7 @@ fn config(storage: Storage, port: u16, dir: &Path) -> Result<Value> {
     manager["flex-volume-plugin-dir"] = dir.join("volume-plugins").to_string_lossy().into();
     let mut storage_spec = json!({"type": storage.name()});
     if storage == Storage::Raft {
-        // The peer port is fixed, so each run needs an address of its own.
+        // The peer port is fixed, so each run needs its own loopback address.
         let [high, low] = port.to_be_bytes();
         storage_spec["etcd"] = json!({"peerAddress": format!("127.1.{high}.{low}")});
     }
@@ -234,8 +235,8 @@ fn directory_flags(dir: &Path) -> [PathBuf; 4] {
     ["--data-dir".into(), dir.join("data"), "--run-dir".into(), dir.join("run")]
 }
 
-/// Starts a process that Ctrl-C does not reach, so that `stop` decides the order of shutdown. The child gets SIGTERM if this
-/// process is killed.
+/// Starts a process in such a way that Ctrl-C does not reach it, so that `stop` decides the order of shutdown. The child gets
+/// SIGTERM if this process is killed.
 fn start(mut command: Command, log: &Path) -> Result<Running> {
     // SAFETY: the closure makes one system call and allocates nothing.
     unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::TERM))?)) };

@@ -1,7 +1,8 @@
 //! A client that pages through the events again and again.
 //!
-//! kube-apiserver does not cache events, so every page after the first is a read of the datastore at an old revision. The pages of a list
-//! must fit together, no event may disappear early, and a continue token may expire only when it is old enough to have been compacted.
+//! kube-apiserver does not cache events, so every page after the first is a read of the datastore at an old revision. The client
+//! checks that the pages of a list are consistent, and that no event disappears early. A continue token may expire only when it
+//! is old enough to have been compacted.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -121,7 +122,7 @@ impl<'a> Pager<'a> {
     }
 }
 
-/// The pages of one list so far. The list shows a moment between `asked_at` and `answered_at`.
+/// The pages of one list that were read so far. The list shows the state at some moment between `asked_at` and `answered_at`.
 struct Listing {
     asked_at: Instant,
     answered_at: Instant,

@@ -1,11 +1,11 @@
-//! Limits a wait by the time without progress instead of the total time, so that one limit fits every cluster size and machine.
+//! Times out a wait when it makes no progress, instead of after a total time. So one limit fits every cluster size and machine.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tokio::time::{Instant, sleep};
 
-/// Longest time without progress. It exceeds the life of an event, and the two minutes until the first compaction.
+/// Longest time without progress. It is longer than an event's time to live, and than the two minutes until the first compaction.
 const STALL_MAX: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_secs(2);
 const REPORT_EVERY: Duration = Duration::from_secs(30);

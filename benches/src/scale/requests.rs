@@ -16,7 +16,8 @@ const DATASTORE_ERRORS: &str = "etcd_request_errors_total{";
 /// kube-apiserver compares its cache with a list from the datastore at the cache's revision. If that revision is compacted, the
 /// list fails. This happens with etcd too.
 const COMPARISONS: &str = "apiserver_storage_consistency_checks_total{";
-/// Labels of the reads of `events::Pager`. The pager judges their errors itself, because a continue token is allowed to expire.
+/// Metric labels that identify the requests of `events::Pager`. The pager judges its own errors, because a continue token is
+/// allowed to expire.
 const PAGES: [&str; 2] = ["operation=\"list\"", "resource=\"events\""];
 
 /// Maps each time series of a counter (its name and labels) to its value.

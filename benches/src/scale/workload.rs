@@ -16,7 +16,7 @@ use super::progress::Progress;
 /// The address range of all pods. Each node gets 256 addresses, and k0s's default range has room for only 256 nodes.
 pub const POD_NETWORK: &str = "10.128.0.0/10";
 pub const NODES_MAX: u32 = 1 << 14;
-/// Leaves room in [`NODE_CAPACITY_PODS`] for the 25 % of extra pods that a rolling update starts.
+/// This limit stays below [`NODE_CAPACITY_PODS`] by enough for the 25 % of extra pods that a rolling update starts.
 pub const PODS_PER_NODE_MAX: u32 = 80;
 const NODE_CAPACITY_PODS: u32 = 110;
 const PODS_PER_DEPLOYMENT: u32 = 100;
@@ -89,7 +89,7 @@ impl<'a> Workload<'a> {
         Ok(())
     }
 
-    /// Fails unless exactly the pods of the last round exist, and still run.
+    /// Checks that the pods of the last round are still running, and that no other pods exist.
     pub async fn check_unchanged(&self) -> Result<()> {
         let (uids, others) = self.running_pods().await?;
         let changed = others + uids.symmetric_difference(&self.uids).count() as u64;
@@ -181,7 +181,7 @@ impl Deployment {
     fn changes_left(&self) -> u64 {
         let (wanted, status) = (self.spec.replicas, &self.status);
         if status.observed_generation < self.metadata.generation {
-            // The status still describes the previous round, so all changes are left.
+            // The status still describes the previous round, so all changes are still to be made.
             return 3 * wanted;
         }
         wanted.saturating_sub(status.updated_replicas)

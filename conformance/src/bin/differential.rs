@@ -35,7 +35,7 @@ struct Arguments {
     /// The server under test
     #[arg(long, default_value = "sqlite", value_parser = flavor)]
     right: Flavor,
-    /// How often a kind of command is chosen, such as `watch=0` or `alarm=5`
+    /// How often to generate a kind of command, relative to the other kinds, such as `watch=0` or `alarm=5`
     #[arg(long = "weight", value_name = "KIND=N")]
     weights: Vec<String>,
     /// Run the commands of this transcript instead of random programs

@@ -19,7 +19,7 @@ use conformance::server::{Flavor, Options, Server};
 use conformance::session::Session;
 use rusqlite::Connection;
 
-/// Default number of revisions that kine does not compact. Its releases before 0.13 have no flag for another number.
+/// Number of recent revisions that kine keeps by default when it compacts. Releases before 0.13 have no flag to change it.
 const RETAINED: u32 = 1000;
 /// Releases before 0.13 compact every five minutes, up to the revision that was current five minutes earlier.
 const COMPACTED_WITHIN: Duration = Duration::from_secs(20 * 60);
@@ -62,7 +62,7 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Runs one line of `history.txt`. Returns the answer if the line begins with `try` or `then`, whose commands may fail.
+/// Runs one line of `history.txt`. A line that begins with `try` or `then` is allowed to fail, and its answer is returned.
 async fn step(line: &str, tried: &str, server: &mut Server, session: &mut Session) -> Result<Option<String>> {
     let (verb, rest) = line.split_once(' ').context("a word is missing")?;
     match verb {

@@ -20,7 +20,7 @@ struct Arguments {
     /// Seed of the steps and the data [default: a random one]
     #[arg(long)]
     seed: Option<u64>,
-    /// Time after which no step begins, such as 90s, 10m or 1h
+    /// Do not begin a new step after this time, such as 90s, 10m or 1h
     #[arg(long, default_value = "10m", value_parser = duration)]
     duration: Duration,
     /// Run this many rounds instead of a fixed time. The first round has every kind of step
@@ -29,7 +29,7 @@ struct Arguments {
     /// Number of keys of the full store
     #[arg(long, default_value_t = 200_000)]
     keys: usize,
-    /// Size of the values of the full store, such as 500k, 20M or 1G
+    /// Total size of the values when the store is full, such as 500k, 20M or 1G
     #[arg(long, default_value = "1G", value_parser = bytes)]
     bytes: u64,
     /// Print every step

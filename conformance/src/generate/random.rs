@@ -38,7 +38,7 @@ impl Random {
         self.0.random_ratio(numerator, denominator)
     }
 
-    /// Returns a random index into `weights`, with a probability proportional to its weight.
+    /// Returns a random index into `weights`. The probability of each index is proportional to the number at that index.
     pub fn weighted(&mut self, weights: &[u32]) -> usize {
         let mut point = self.below(weights.iter().sum());
         for (index, weight) in weights.iter().enumerate() {
@@ -142,7 +142,7 @@ impl Random {
 
     pub fn delete(&mut self) -> DeleteRangeRequest {
         let (key, mut range_end) = self.keys();
-        // Rarely delete all keys. Otherwise there would be little data on which the servers could differ.
+        // Delete all keys only rarely. Otherwise there would be little data on which the servers could differ.
         if range_end == b"\0"[..] && self.chance(3, 4) {
             range_end = Bytes::new();
         }

@@ -8,7 +8,7 @@ use super::Session;
 use crate::symbol::{Symbol, symbol};
 
 impl Session {
-    /// Returns the number to send for `number`, which may be a symbol. The symbol `known` is looked up for `key`.
+    /// Returns the number to send for `number`, which may be a symbol. The symbol `known` becomes the last seen mod revision of `key`.
     pub(super) fn number(&self, number: i64, key: &[u8]) -> i64 {
         match symbol(number) {
             None => number,

@@ -1,4 +1,4 @@
-//! Replaces the parts of answers that may differ between two servers by names. Everything else has to be equal.
+//! Hides the parts of answers that may differ between two servers, by putting placeholder names there. The rest has to be equal.
 //!
 //! This module does no I/O. Each rule covers one reason why two correct servers differ, and hides only the affected value.
 
@@ -10,7 +10,7 @@ use regex::Regex;
 /// Names that stand for values specific to one server: its ids, its addresses and the leases that it granted.
 #[derive(Default)]
 pub struct Names {
-    /// Pairs of a value as the server prints it, and its name.
+    /// Each pair has a value in the form that the server prints, and the name that replaces the value.
     known: Vec<(String, String)>,
     leases: usize,
 }
@@ -29,7 +29,7 @@ struct Rule {
 
 static RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| {
     [
-        // Raft's term and log index, which differ because etcd has elected itself and has logged more than the clients' commands.
+        // Raft's term and log index. They differ because etcd also logs its own election, and other entries besides the clients' commands.
         (r#"("raft_?term" ?: ?)\d+"#, "${1}TERM"),
         (r#"("raft_?(?:applied_?)?index" ?: ?)\d+"#, "${1}INDEX"),
         // Size of the database file, and of the part in use: bbolt's pages differ from ours.
@@ -98,7 +98,7 @@ impl Names {
         self.known.push((text.to_owned(), name.to_owned()));
     }
 
-    /// Takes note of the leases that a command has made.
+    /// Records the ids of the leases that a command has created.
     pub fn learn(&mut self, words: &[String], printed: &str) {
         let shown = if words.iter().any(|word| word == "grant") { &GRANTED } else { &KEY_OF_LEASE };
         for found in shown.captures_iter(printed) {
@@ -186,8 +186,8 @@ fn tables(text: &str) -> String {
     printed
 }
 
-/// `HASH` is normally the hash of keys and values, and is compared. In a table with `TOTAL SIZE` it is the hash of a file,
-/// and is hidden.
+/// True if the column's values are hidden. `HASH` is normally the hash of keys and values, and is compared. But in a table with
+/// `TOTAL SIZE` it is the hash of a file, and is hidden.
 fn is_hidden(column: &&str, all: &[&str]) -> bool {
     HIDDEN_COLUMNS.contains(column) || (*column == "HASH" && all.contains(&"TOTAL SIZE"))
 }

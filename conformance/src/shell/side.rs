@@ -221,7 +221,7 @@ impl Side {
         // SAFETY: only async-signal-safe calls happen between fork and exec.
         unsafe {
             command.pre_exec(|| {
-                // If a shell has started the tests in the background, they ignore these signals, and their children would inherit that.
+                // If a shell has started the tests in the background, the test process ignores these signals. Its children would inherit that.
                 libc::signal(libc::SIGINT, libc::SIG_DFL);
                 libc::signal(libc::SIGQUIT, libc::SIG_DFL);
                 Ok(())

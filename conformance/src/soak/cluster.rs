@@ -1,8 +1,8 @@
 //! The server processes of a soak test, and the requests to them. Unlike `server::Server`, this module can stop and query every
 //! member of a group.
 //!
-//! Invariant: every wait has a bound, and a process that ends without being told to is an error. Servers are killed with the thread
-//! that started them. Nothing here knows the model.
+//! Invariant: every wait has a time limit, and it is an error if a process exits by itself. A server is killed when the thread
+//! that started it exits. This module does not use the model.
 
 use std::fs::{self};
 use std::os::unix::process::ExitStatusExt;
@@ -148,7 +148,7 @@ impl Cluster {
         channel.with_context(|| format!("member {member} is not running"))
     }
 
-    /// Sends a request once. The inner error is the server's.
+    /// Sends a request once. The inner `Result` has the server's reply or the server's error.
     pub async fn call<T>(
         &self,
         member: usize,
@@ -190,8 +190,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a change that the server refuses with the code `done` if the change was already made. Returns `None` if an earlier
-    /// attempt made the change but got no reply.
+    /// Sends a change, and retries it if necessary. `done` is the error code with which the server refuses a change that was already
+    /// made. Returns `None` if an earlier attempt made the change but got no reply.
     pub async fn change<T>(
         &mut self,
         member: usize,

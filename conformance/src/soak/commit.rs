@@ -1,8 +1,8 @@
 //! Writes to the store and to the model, so that both stay the same.
 //!
 //! Invariant: every revision of the store is explained by exactly one write that was sent, or by the expiry of a short lease. The
-//! store is only asked which write or expiry it was. The content comes from the model, so the next comparison detects a write
-//! that was stored in part.
+//! test asks the store only which write or expiry has caused a revision. The revision's content comes from the model, so the next
+//! comparison detects a write that was stored in part.
 
 use anyhow::{Context, Result, bail, ensure};
 use proto::etcdserverpb::{RangeRequest, TxnResponse};
@@ -55,7 +55,7 @@ impl Soak {
         self.try_commit(write).await?.context("a write was refused")
     }
 
-    /// Sends a write to any member and compares its reply. The inner error is the store's refusal, which changes nothing.
+    /// Sends a write to any member, and compares the reply with the model. The inner error means that the store has refused the write.
     pub(super) async fn try_commit(&mut self, write: Write) -> Result<Result<(), Status>> {
         let member = self.any_member();
         for _ in 0..ATTEMPTS_MAX {
@@ -63,7 +63,7 @@ impl Soak {
             match self.cluster.call(member, async |channel| send(channel, request).await).await? {
                 Ok(reply) => {
                     if !self.expiring.is_empty() {
-                        // Only puts are sent while leases expire, so the write has a revision of its own.
+                        // While leases expire, the test sends only puts. So this write has certainly created a new revision.
                         self.explain(revision_of(reply.header) - 1, &mut Vec::new()).await?;
                     }
                     return self.apply(&Sent { write, reply: Some(reply) }).map(Ok);
@@ -79,8 +79,8 @@ impl Soak {
         bail!("member {member} was unavailable for a write {ATTEMPTS_MAX} times")
     }
 
-    /// Updates the model to match the store after writes to different keys, when some of these writes got no reply. Returns the
-    /// number of writes that were not stored.
+    /// Updates the model to match the store after some writes got no reply. The writes must be to different keys. Returns the number
+    /// of writes that were not stored.
     pub(super) async fn resolve(&mut self, mut sent: Vec<Sent>) -> Result<usize> {
         let revision = self.cluster.settle().await?;
         ensure!(revision >= self.model.revision, "the store has gone back to revision {revision}");

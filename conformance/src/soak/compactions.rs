@@ -1,4 +1,4 @@
-//! Steps that compact and defragment. Each compaction is followed by reads on both sides of its revision.
+//! Steps that compact and defragment. After each compaction, the test reads at revisions before and after the compact revision.
 
 use anyhow::{Context, Result};
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -13,7 +13,7 @@ use super::{Count, Soak};
 
 impl Soak {
     pub(super) async fn compact(&mut self, distance: Distance, mode: Mode) -> Result<()> {
-        // Flushing the watchers would write a new revision. So before a compaction at the newest revision, close the watchers instead.
+        // `flush_watchers` would write a new revision. So before a compaction at the newest revision, close the watchers instead.
         if let Distance::None = distance {
             self.close_watchers().await?;
             // End with a deletion, so that no live key has the store's revision as its mod revision.
@@ -34,8 +34,8 @@ impl Soak {
         self.list(member, self.data.all(), self.model.oldest(), Detail::KeysOnly).await
     }
 
-    /// Rewrites a long run of keys in order, and compacts so that only its last few keys keep an old version. This empties whole
-    /// branches of the history tree next to a branch that is nearly empty.
+    /// Rewrites many adjacent keys in order, and compacts so that only the last few of them keep an old version. This empties whole
+    /// branches of the history tree, and leaves the neighbouring branch nearly empty.
     pub(super) async fn compact_inside_run(&mut self) -> Result<()> {
         let keys = self.long_run();
         let (Some(&first), Some(&last)) = (keys.first(), keys.last()) else { return Ok(()) };

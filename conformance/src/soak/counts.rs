@@ -1,4 +1,4 @@
-//! Counts of what happened in a soak test. They are its summary, and prove that a run reached the cases that it should test.
+//! Counts of what happened in a soak test. They summarize a run, and prove that it reached the cases that it should test.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,7 +30,7 @@ pub enum Count {
     Kills,
     LeaderKills,
     FollowerKills,
-    /// Writes that a kill left without a reply.
+    /// Writes that got no reply because a server was killed.
     UnansweredWrites,
     /// Writes without a reply that turned out to be stored. The next variant counts those that turned out not to be stored.
     UnknownWritesStored,

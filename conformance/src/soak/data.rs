@@ -66,7 +66,7 @@ impl Data {
         self.names[key].clone()
     }
 
-    /// Returns `key` and `range_end` of a request. For a span of several keys, the bounds are usually not the names of any key.
+    /// Returns `key` and `range_end` of a request. For a span of several keys, these bounds usually lie between existing key names.
     pub fn bounds(&self, span: &Span) -> (Bytes, Bytes) {
         if span.len() == 1 {
             (self.name(span.start), Bytes::new())

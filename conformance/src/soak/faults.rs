@@ -25,11 +25,12 @@ const WRITES_IN_FLIGHT: usize = 12;
 const KILL_DELAY_MILLISECONDS_MAX: usize = 16;
 /// Maximum number of kills in one step. The step ends at the first kill that leaves a write without a reply.
 const KILL_ATTEMPTS: usize = 20;
-/// Bytes written while a member is down, in the first attempt: more than the 64 MiB of log that our leader keeps.
+/// Bytes to write while a member is down, in the first attempt. This is more than the 64 MiB of raft log that our leader keeps.
 const OUTAGE_BYTES: usize = 80 << 20;
 /// A leader keeps more log while it expects a member to return, so an outage may have to be repeated with more bytes.
 const OUTAGE_ATTEMPTS: usize = 4;
-/// Length of an outage before the writes begin: two election timeouts, after which the leader stops keeping log for the member.
+/// How long a member is down before the writes begin. After these two election timeouts, the leader no longer keeps log entries
+/// for the member.
 const OUTAGE_SILENCE: Duration = Duration::from_secs(2);
 
 impl Soak {
@@ -100,7 +101,7 @@ impl Soak {
         Ok(sent)
     }
 
-    /// Returns one of several concurrent writes. Each uses its own keys, and begins with a put by which it can be recognized.
+    /// Returns one of several concurrent writes. Each write uses its own keys, and begins with a put that identifies the write.
     pub(super) fn nth_write(&mut self, number: usize, writes: usize) -> Write {
         let share = self.data.all().len() / writes;
         let span = self.random.run(number * share..(number + 1) * share, 100);
@@ -110,10 +111,10 @@ impl Soak {
         write
     }
 
-    /// Starts a member without the saved copy (image) of its index, so that it has to read all rows.
+    /// Starts a member without its index image (the saved copy of the key index), so that it has to read all rows.
     pub(super) async fn lose_image(&mut self) -> Result<()> {
         let member = self.any_member();
-        // A clean stop writes an image of the index. After a kill there may be no image.
+        // A clean stop saves the key index to a file. After a kill, there may be no such file.
         if self.counts.of(Count::StartsWithoutImage) > 0 && self.random.one_in(2) {
             self.cluster.kill(member)?;
         } else {
@@ -138,7 +139,7 @@ impl Soak {
                 let value = Value::of_length(VALUE_BYTES_MAX, &mut self.random);
                 self.commit(Write::of(vec![Operation::Put { key, value, lease: NO_LEASE }])).await?;
             }
-            // The member can learn of the deletions that this compaction removes only from the leader's snapshot.
+            // This compaction removes the records of the deletions. So the member can learn of them only from the leader's snapshot.
             self.compact_at(self.model.revision - 2, Mode::Physical).await?;
             self.transact().await?;
             self.recover(Vec::new()).await?;
@@ -161,7 +162,7 @@ impl Soak {
         self.close_watchers().await?;
         self.cluster.running().into_iter().try_for_each(|member| self.cluster.kill(member))?;
 
-        // The larger bump takes revisions beyond 32 bits.
+        // The largest `--bump-revision` makes the revisions exceed 32 bits.
         let bump = self.random.pick(&[0, 0, 1000, 5_000_000_000]);
         self.cluster.files.restore(&file, bump).await?;
         std::fs::remove_file(&file).context("remove the snapshot")?;

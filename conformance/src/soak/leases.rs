@@ -23,7 +23,7 @@ use super::{Count, Soak};
 const LASTING_TTL_SECONDS: i64 = 365 * 24 * 3600;
 /// etcd's shortest time to live.
 const SHORT_TTL_SECONDS: i64 = 2;
-/// Time for short leases to expire after their keys were written.
+/// Time limit for short leases to expire, counted from the writing of their keys.
 const EXPIRY_MAX: Duration = Duration::from_secs(120);
 /// Pause between the writes that go on while leases expire.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
@@ -69,7 +69,7 @@ impl Soak {
         same("the revision of a revocation", revision_of(reply.header), self.model.revision)
     }
 
-    /// Attaches keys to short leases, and keeps writing until the leases have expired. Sometimes a server is killed meanwhile.
+    /// Attaches keys to short leases, and keeps writing until the leases have expired. Sometimes a server is killed during these writes.
     pub(super) async fn expire_leases(&mut self) -> Result<()> {
         let restarts = self.random.one_in(3);
         let expired_before = self.counts.of(Count::KeysExpired);
@@ -94,8 +94,8 @@ impl Soak {
         if restarts { self.compare_all(member).await } else { self.compare_leases(member).await }
     }
 
-    /// Checks that a lease expires although the server is suspended repeatedly. These stalls may extend the lease by their own length
-    /// and one grace period, but no more.
+    /// Checks that a lease expires although the server is suspended repeatedly. The expiry may be late by the total time of the
+    /// suspensions plus one grace period, but no more.
     pub(super) async fn expire_lease_through_stalls(&mut self) -> Result<()> {
         self.attach_to_short_lease(SHORT_TTL_SECONDS).await?;
         for _ in 0..STALLS_MAX {

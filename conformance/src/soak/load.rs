@@ -1,5 +1,5 @@
-//! Steps that write and delete keys. They work on runs of adjacent keys, because uniformly random keys would never fill or empty
-//! a branch of an index.
+//! Steps that write and delete keys. They work on sequences (runs) of adjacent keys, because uniformly random keys would never
+//! fill or empty a branch of an index.
 
 use anyhow::Result;
 
@@ -9,7 +9,7 @@ use super::write::{NO_LEASE, Operation, Write};
 use super::{Count, Soak};
 
 const HOT_KEYS: usize = 5;
-/// Minimum length of a long run. It exceeds the number of keys in one full branch of our index.
+/// Minimum number of adjacent keys in a long run. It exceeds the number of keys in one full branch of our index.
 const RUN_KEYS_MIN: usize = 1600;
 /// Number of adjacent keys that one mixed transaction works on.
 const TRANSACTION_KEYS: usize = 40;
@@ -21,7 +21,7 @@ impl Soak {
         let all = self.data.all();
         let start = self.random.within(all.clone());
         let absent = (start..all.end).chain(0..start).filter(|key| self.model.latest(*key).is_none());
-        // Even in a small store, one growth step must create enough keys to make up for the deletion of a long run of keys.
+        // Even in a small store, one growth step must create enough keys to make up for a step that deletes many adjacent keys.
         let share = self.config.keys.div_ceil(GROWTHS_TO_FULL).max(2 * RUN_KEYS_MIN);
         let keys = absent.take(missing.min(share)).collect();
         let keys = self.in_any_order(keys);

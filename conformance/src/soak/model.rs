@@ -40,7 +40,7 @@ pub struct Lease {
     pub keys: BTreeSet<Key>,
 }
 
-/// The first change that a write makes. It shows whether a store has applied the write.
+/// The first change that a write makes. The test looks for this change to find out whether a store has applied the write.
 #[derive(Clone, Copy)]
 pub enum Witness {
     Put(Key),

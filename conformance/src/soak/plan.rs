@@ -1,4 +1,5 @@
-//! Steps of a round, and their order. A round is shuffled rather than drawn step by step, so that one round has every kind of step.
+//! The steps of a round, and their order. A fixed list of steps is shuffled, instead of picking each step at random. So one round
+//! has every kind of step.
 
 use super::Config;
 use super::random::Random;
@@ -93,7 +94,7 @@ pub fn round(round: u64, config: &Config, random: &mut Random) -> Vec<Step> {
     steps.push(Step::GrantLease);
     steps.extend(mixed);
     if round == 0 || random.one_in(3) {
-        // The store is nearly empty for a few steps only: most steps need a full one.
+        // Keep the store nearly empty for only a few steps, because most steps need a full store.
         steps.extend([Step::DeleteNearlyAll, Step::Transactions]);
         if compacts {
             steps.push(Step::Compact(Distance::Short, Mode::Physical));

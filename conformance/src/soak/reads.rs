@@ -1,4 +1,4 @@
-//! Reads that are compared with the model: samples after each step, and everything after a restart.
+//! Reads that are compared with the model: a sample of the data after each step, and all data after a restart.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use super::{Count, Soak};
 const SAMPLED_GETS: usize = 12;
 /// Maximum number of keys in a list after each step.
 const SAMPLED_KEYS_MAX: usize = 4000;
-/// Maximum number of keys in a page. A list has at most about `PAGES_MAX` pages, unless this limit makes more pages necessary.
+/// Maximum number of keys in a page. A list normally has at most about `PAGES_MAX` pages, but this limit takes precedence.
 const PAGE_KEYS_MAX: usize = 5000;
 const PAGES_MAX: usize = 30;
 
@@ -72,7 +72,7 @@ impl Soak {
         loop {
             let (page, after) = rest.split_at(limit.min(rest.len()));
             let mut kvs = self.model.key_values(page);
-            // etcd answers keys_only from its index, which has no leases.
+            // etcd answers a `keys_only` request from its index, which does not store the keys' leases.
             for found in kvs.iter_mut().filter(|_| request.keys_only) {
                 (found.value, found.lease) = (Bytes::new(), NO_LEASE);
             }

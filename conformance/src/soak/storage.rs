@@ -36,7 +36,7 @@ impl Storage {
         matches!(self, Self::Raft | Self::Etcd)
     }
 
-    /// True if a server keeps an image of its index in a file.
+    /// True if a server saves a copy (image) of its key index in a file.
     pub fn has_image(self) -> bool {
         matches!(self, Self::Sqlite | Self::Raft)
     }
@@ -151,7 +151,7 @@ impl Files {
         Ok(())
     }
 
-    /// Removes the index images of a stopped member, and returns how many there were.
+    /// Removes the saved copies (images) of a stopped member's key index, and returns how many there were.
     pub fn remove_images(&self, member: usize) -> Result<usize> {
         let names = match self.storage {
             Storage::Raft => ["member/state.rows/index", "member/state.rows/index.next"],

@@ -1,7 +1,7 @@
 //! Watchers whose events are compared with the model: three that stay open, and others that replay the history.
 //!
-//! Invariant: a watcher has seen all changes of its span before its `next` revision, in order, and nothing else. The test never
-//! compacts beyond an open watcher's revision, because the store might then cancel the watcher or omit previous values,
+//! Invariant: a watcher has seen all changes of its key range before its `next` revision, in order, and nothing else. The test
+//! never compacts beyond an open watcher's revision. Otherwise the store might cancel the watcher or omit previous values,
 //! depending on timing.
 
 use anyhow::{Context, Result, bail, ensure};
@@ -21,10 +21,10 @@ use super::model::Model;
 use super::write::Write;
 use super::{Count, Counts, Soak};
 
-/// Number of messages that are buffered during a step. When the queue is full, the watcher falls behind in the store.
+/// Number of messages that are buffered during a step. When the queue is full, the store has to treat the watcher as a slow one.
 const QUEUED_MESSAGES_MAX: usize = 256;
-/// A watcher with prev_kv watches at most this many keys on each side of its central key, because a deletion sends the previous
-/// values of all these keys at once.
+/// A watcher with `prev_kv` covers at most this many keys on each side of a chosen key. The range is limited because a deletion
+/// sends the previous values of all its keys at once.
 const REACH_MAX: usize = 3000;
 /// Maximum number of events that a watch of the history replays, give or take one revision.
 const REPLAYED_EVENTS_MAX: usize = 20_000;

@@ -25,7 +25,7 @@ pub enum Operation {
 
 #[derive(Clone, Debug, Default)]
 pub struct Write {
-    /// A key and the mod revision that it must have; 0: it must not exist.
+    /// The condition of the write: a key, and the mod revision that the key must have. 0 means that the key must not exist.
     pub guard: Option<(Key, i64)>,
     pub success: Vec<Operation>,
     pub failure: Vec<Operation>,

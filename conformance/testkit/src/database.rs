@@ -199,8 +199,8 @@ impl Database {
         if self.engine.is_postgres() { "postgres" } else { "mysql" }
     }
 
-    /// Returns the server that tests share. It belongs to the whole test run (see the program `with-databases`), or else is
-    /// started for this process. Tests must not stop it.
+    /// Returns the server that tests share. If the program `with-databases` has started a server for the whole test run, that server
+    /// is used. Otherwise one is started for this process. Tests must not stop the server.
     ///
     /// # Panics
     /// If [`Self::start`] fails.

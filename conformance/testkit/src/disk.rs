@@ -1,4 +1,4 @@
-//! A disk whose power can be cut: what was not synced before is lost, as on a machine that loses its power.
+//! A disk whose power can be cut. All unsynced data is then lost, as on a machine that loses its power.
 //!
 //! The disk is an ext4 file system in an image file. On request, Linux shuts it down without writing anything more. Needs root.
 
@@ -83,8 +83,8 @@ impl Disk {
     /// When a process still uses the disk, or it can't be mounted.
     pub fn restore_power(&self) -> Result<()> {
         self.unplug()?;
-        // If another test has created a mount namespace meanwhile, that namespace keeps the shut-down file system alive. Mounting the
-        // same image file would return the shut-down file system again, so mount a copy of the image.
+        // If another test has created a mount namespace while the disk was mounted, that namespace keeps the dead file system alive.
+        // Mounting the same disk image would return that dead file system, so mount a copy of the disk image.
         let copy = self.image.with_extension("copy");
         run("cp", [OsStr::new("--sparse=always"), self.image.as_os_str(), copy.as_os_str()])?;
         std::fs::rename(&copy, &self.image).context("replace the disk's file")?;

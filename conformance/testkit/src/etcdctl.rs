@@ -1,4 +1,4 @@
-//! Starts our servers and upstream's on files that a test chooses, and queries them with the real etcdctl.
+//! Starts our servers and upstream's servers on files that a test chooses, and queries them with the real etcdctl.
 //!
 //! This is for tests in which files pass from one program to another. [`crate::server::Server`], in contrast, owns its files
 //! and is queried by gRPC.
@@ -148,7 +148,7 @@ impl Server {
         (hash["hash"].clone(), hash["compact_revision"].clone())
     }
 
-    /// Watches keys from a revision on. Returns etcdctl's output, which ends one line after the line that contains `last`.
+    /// Watches keys, starting at the revision `from`. Returns etcdctl's output up to the line that contains `last`, plus one more line.
     pub fn watch(&self, keys: &[&str], from: i64, last: &str) -> String {
         let mut watch = self.command(&[&["watch"], keys, &["--rev", &from.to_string()]].concat());
         let mut child = Process::spawn(watch.stdout(Stdio::piped())).expect("etcdctl runs");

@@ -26,12 +26,12 @@ use crate::programs::kine_named_etcd;
 use crate::server::connect;
 use crate::wait::{PATIENCE, until_async};
 
-/// Interval at which members compare their data. It is so short that no test has to wait for a comparison.
+/// Interval at which members compare their data. It is very short, so that no test has to wait for a comparison.
 const COMPARED_EVERY: &str = "100ms";
 
 pub struct Group {
     pub members: Vec<Process>,
-    /// Port for clients and port for peers of each member, started or not.
+    /// The client port and the peer port of each member, including the members that are not running.
     pub ports: Vec<(u16, u16)>,
     /// The scheme of the members' peer URLs.
     pub peer_scheme: &'static str,
@@ -202,7 +202,7 @@ impl Group {
                 break;
             }
             assert!(Instant::now() < deadline, "member {member} does not become the leader");
-            // The request is refused if another member has become the leader meanwhile.
+            // The request is refused if the leader has changed since it was looked up.
             MaintenanceClient::new(self.channel(leader).await)
                 .move_leader(MoveLeaderRequest { target_id })
                 .await

@@ -44,7 +44,7 @@ pub fn exchange(stream: &mut (impl Read + Write), head: &str, body: &str) -> Ans
     receive(stream).unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// Sends a GET request whose answer the caller takes later, with [`receive`].
+/// Sends a GET request without waiting. The caller reads the answer later, with [`receive`].
 pub fn begin_get(address: SocketAddr, path: &str) -> TcpStream {
     let mut stream = connect(address).expect("the server listens");
     send(&mut stream, &head("GET", path), "").expect("the server reads the request");

@@ -1,4 +1,4 @@
-//! Simulates a bad link to a loopback port: high latency, low bandwidth, or a failure that neither end is told about.
+//! Simulates a bad network link to a loopback port. The link has high latency or low bandwidth, or it fails silently.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -19,7 +19,7 @@ pub enum Condition {
     Dying(usize),
 }
 
-/// A proxy to a port. Dropping it closes its connections, and discards the data that they have not passed on.
+/// A proxy to a port. Dropping the proxy closes its connections, and discards the data that it has not forwarded yet.
 pub struct Link {
     port: u16,
     target: u16,

@@ -142,7 +142,7 @@ impl Cluster {
         cluster
     }
 
-    /// Copies (or links) the executables into the test's directory, because another user may not enter the home directory.
+    /// Copies (or links) the executables into the test's directory, because other users have no access to the home directory.
     ///
     /// The copy resembles an official Kubernetes release: each program is a separate file, and there is no konnectivity-server.
     /// Only kube-scheduler is built in the official way, because building the others like that would take minutes.
@@ -159,12 +159,12 @@ impl Cluster {
         (self.k0s, self.bin_dir) = (k0s, bin_dir);
     }
 
-    /// Leaves out kube-controller-manager and kube-scheduler, which take a third of the processor time of a start.
+    /// Leaves out kube-controller-manager and kube-scheduler, which use a third of the CPU time when k0s starts.
     pub fn run_api_alone(&mut self) {
         self.arguments.push("--disable-components=kube-controller-manager,kube-scheduler".to_owned());
     }
 
-    /// [`Self::run_api_alone`] in `make test`, and the whole control plane in `make test-long`.
+    /// Calls [`Self::run_api_alone`] in `make test`. In `make test-long` it does nothing, so the whole control plane runs.
     pub fn run_api_alone_unless_long(&mut self) {
         if !crate::effort::is_long() {
             self.run_api_alone();
@@ -313,7 +313,7 @@ impl Cluster {
         if self.host.is_none() {
             return started;
         }
-        // On an isolated host, the started process only waits for k0s, which is its child.
+        // On an isolated host, the process that was started is only a wrapper, and k0s is its child.
         let children = fs::read_to_string(format!("/proc/{started}/task/{started}/children")).unwrap();
         children.split_whitespace().next().expect("k0s runs").parse().unwrap()
     }
@@ -418,7 +418,7 @@ impl Drop for Cluster {
 
 /// Makes a hard link if possible, and otherwise a copy. Together the executables have hundreds of megabytes.
 fn copy_executable(from: &Path, to: &Path) {
-    // Resolve symlinks first, because they point into directories that the other user may not enter.
+    // Resolve symlinks first, because they point into directories to which the other user has no access.
     let from = fs::canonicalize(from).unwrap();
     if fs::hard_link(&from, to).is_err() {
         fs::copy(&from, to).unwrap();

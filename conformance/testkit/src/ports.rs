@@ -1,7 +1,8 @@
 //! Ports for the servers of tests.
 //!
-//! Invariant: no two running test processes get the same port, even while its server is stopped. A process claims blocks of ports by
-//! binding abstract Unix sockets that are named after them, and the kernel releases those when the process exits.
+//! Invariant: no two running test processes get the same port, even while the server on that port is stopped. A process claims a
+//! block of ports by binding an abstract Unix socket that is named after the block. The kernel releases the socket when the
+//! process exits.
 
 use std::net::{SocketAddr, TcpListener};
 use std::ops::Range;

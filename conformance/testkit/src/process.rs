@@ -124,8 +124,8 @@ pub fn memory_bytes(pid: u32, field: &str) -> usize {
     value.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") << 10
 }
 
-/// Lets a test be the only test in its process. Returns true if the process was started for this test alone. Otherwise it runs
-/// the test with this full name in a new process, and returns false after the test has passed there.
+/// Makes sure that a test runs alone in its process. Returns true if this process was started only for that test. Otherwise it
+/// runs the test (given by its full name) in a new process, and returns false after the test has passed there.
 pub fn is_alone(test: &str) -> bool {
     const ALONE: &str = "K0S_TEST_ALONE";
     if std::env::var_os(ALONE).is_some() {

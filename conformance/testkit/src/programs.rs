@@ -1,7 +1,7 @@
 //! Paths of the programs that tests start.
 //!
 //! `K0S_TEST_BIN_DIR` is the directory that `cargo xtask upstream` prints. It has no default, because tests often run as root. Our own
-//! programs are those that cargo has built beside the test, unless `K0S_TEST_KINE` or `K0S_TEST_K0S` names others.
+//! programs are taken from cargo's build directory, unless `K0S_TEST_KINE` or `K0S_TEST_K0S` gives another path.
 
 use std::fs;
 use std::os::unix::fs::symlink;

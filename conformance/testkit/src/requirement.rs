@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::io::Write;
 
-/// Environment variable that names a file in which tests that could not run are listed, one a line. `make test` sets it, and
-/// counts these tests as ignored instead of passed. `.ci/run` does not set it, so in CI such tests fail.
+/// This environment variable names a file that lists the tests that could not run, one per line. `make test` sets the variable,
+/// and counts these tests as ignored instead of passed. `.ci/run` does not set it, so in CI such tests fail.
 const NOT_RUN: &str = "K0S_TEST_NOT_RUN";
 
 /// True if the test called `test` can run. `needs` describes its requirement, and `meets` says whether this machine meets it.

@@ -1,7 +1,7 @@
-//! The process under test: a real etcd, our `kine` or the Go one, with a directory of its own and a free port.
+//! The process under test: a real etcd, our `kine` or the Go kine, with its own directory and a free port.
 //!
-//! When a start returns, the server has answered a linearizable read and has settled (see `has_settled`). It is killed together
-//! with the process that started it. After a panic its directory is kept, and the path is printed.
+//! When a start returns, the server has answered a linearizable read and has settled (see `has_settled`). The server is killed
+//! when the process that started it exits. After a panic its directory is kept, and the path is printed.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -57,7 +57,7 @@ pub enum Flavor {
     KineMysql,
     /// Our `kine` under the name and with the flags of `etcd`: a raft group of one member.
     KineAsEtcd,
-    /// Member 0 of a raft group of three `KineAsEtcd` members. Only this member is stopped and killed, and the others keep running.
+    /// Member 0 of a raft group of three `KineAsEtcd` members. Tests stop and kill only this member, while the others keep running.
     KineGroup,
     GoKine,
 }
@@ -372,7 +372,7 @@ impl Server {
             .arg(format!("--listen-peer-urls={peer}"))
             .arg(format!("--initial-advertise-peer-urls={peer}"))
             .arg("--log-level=warn")
-            // The password hash is not under test, and the default cost takes longer than everything else.
+            // Hash passwords cheaply. The hash is not under test, and at the default cost it takes longer than everything else.
             .arg("--bcrypt-cost=4")
             .args(&self.options.etcd_flags);
         if let Some(interval) = self.options.progress_interval {
@@ -417,17 +417,18 @@ impl Server {
         Ok(command)
     }
 
-    /// True if fewer than `starts_min` starts of our SQLite server have loaded the index from a saved image. A test
-    /// of restarts continues while this is true. Images are written in the background, so without this check the test
-    /// might see only starts that read all rows.
+    /// True if our SQLite server has loaded its index image (the saved copy of the key index) fewer than `starts_min` times. A test
+    /// of restarts continues while this is true. The index is saved in the background, so without this check every start in the
+    /// test might read all rows instead.
     ///
     /// # Panics
-    /// When an image could not be used.
+    /// When a saved index could not be used.
     pub fn lacks_starts_from_images(&self, starts_min: usize) -> bool {
         let log = fs::read_to_string(self.log_path()).expect("the server has a log");
-        assert!(!log.contains("the image of the index cannot be used"), "{}", self.log());
-        // Only this flavor logs that it has read an image. The other flavors log only warnings.
-        self.flavor == Flavor::KineSqlite && log.matches("read the image of the index").count() < starts_min
+        assert!(!log.contains("index cannot be used"), "{}", self.log());
+        // Only this flavor logs that it has loaded a saved index. The other flavors log only warnings.
+        self.flavor == Flavor::KineSqlite
+            && log.matches("read the saved copy of the key index").count() < starts_min
     }
 
     /// # Panics

@@ -8,8 +8,8 @@ pub const PATIENCE: Duration = Duration::from_secs(240);
 /// The pause between polls doubles from `PAUSE_FIRST` to `PAUSE_MAX`, so quick events are seen soon and long waits are cheap.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// After a costly poll, such as a run of kubectl, the pause is twice as long as the poll took, up to this limit. Otherwise
-/// the test would take a whole core from the programs that it waits for.
+/// After a costly poll, such as a run of kubectl, the pause is twice as long as the poll took, up to this limit. Otherwise the
+/// polling would use a whole core, and slow down the programs that the test waits for.
 const PAUSE_AFTER_COSTLY_MAX: Duration = Duration::from_secs(1);
 
 /// Calls `ask` repeatedly until it returns `Some`.

@@ -8,7 +8,7 @@ use testkit::process::memory_bytes;
 use testkit::requirement;
 use testkit::wait::until;
 
-/// A flag in a help text: the heading it is under, its name, its default if it shows one.
+/// A flag in a help text, with its section heading, its name, and its default if the help shows one.
 #[derive(Debug, PartialEq, Eq)]
 struct Listed {
     heading: String,
@@ -37,8 +37,8 @@ fn help(program: &Program) -> Vec<Listed> {
     listed
 }
 
-/// Returns the reason that a program gives for not starting: its exit status, and either its error line about the flags or the
-/// last error in its log.
+/// Returns the reason why a program refuses to start: its exit status, and an error message. The message is either the
+/// program's complaint about the flags, or the last error in its log.
 fn refusal(program: &Program, flags: &[&str]) -> (Option<i32>, String) {
     let Ended { status, stderr, .. } = program.run(flags);
     let logged = stderr.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -180,7 +180,7 @@ fn invalid_flags_are_refused_with_the_same_text_and_status() {
         let said = same(&programs, |program| refusal(program, &case));
         assert!(said.0.is_some(), "{case:?}: {said:?}");
     }
-    // For these errors only the beginning is the same. The rest comes from a different parser, or is our own wording.
+    // For these errors, only the beginning of the message equals etcd's. The rest comes from a different parser, or is our own wording.
     let rotation = "--log-rotation-config-json";
     let begin = [
         (
@@ -224,7 +224,7 @@ fn a_variable_beside_its_flag_is_refused_and_a_wrong_one_too() {
     assert!(shadowed.0 == Some(1) && shadowed.1.is_some(), "{shadowed:?}");
     let wrong = same(&programs, |program| said(program, "ETCD_MAX_TXN_OPS", "x", &[]));
     assert_eq!(wrong.2.as_deref(), Some("invalid value \"x\" for ETCD_MAX_TXN_OPS: parse error"));
-    // etcd's container images set `ETCD_VERSION`, although it does not stand for a flag.
+    // etcd's container images set `ETCD_VERSION`, although this variable does not correspond to a flag.
     let version = same(&programs, |program| said(program, "ETCD_VERSION", "v3", &["--logger=x"]));
     assert_eq!(version.2.as_deref(), Some("unknown logger option \"x\""));
 }
@@ -277,7 +277,7 @@ fn peer_urls_are_those_of_the_first_start_until_they_are_updated() {
         let alarm = json!({ "action": "ACTIVATE", "alarm": "NOSPACE", "memberID": id });
         post(ports.client(), "/v3/maintenance/alarm", &alarm.to_string());
         for urls in &updates {
-            // The flags of a restart do not change the member's URLs, either before or after an update of the URLs.
+            // A restart with other flags does not change the member's URLs. This holds both before and after an update of the URLs.
             running.end();
             running = program.start(ports, &[moved]);
             all.push(members(&running, ports));
@@ -474,7 +474,7 @@ fn unused_space_is_given_back_before_serving() {
         call("/v3/maintenance/status", json!({}))[field].as_str().expect(field).parse().expect("a number")
     };
     let unused_bytes = || bytes("dbSize").saturating_sub(bytes("dbSizeInUse"));
-    // An eighth of 16 MiB is deleted: too little for the server to rewrite its files by itself. Keys and values are valid Base64.
+    // Delete an eighth of 16 MiB. That is too little to make the server rewrite its files by itself. Keys and values are valid Base64.
     let running = ours.start(ports, &[]);
     for number in 0..32 {
         call("/v3/kv/put", json!({"key": format!("k{number:03}"), "value": "AAAA".repeat((512 << 10) / 3)}));

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::time::Instant;
 use testkit::http::ask;
 
-/// Sends a request of every kind that has its own log line, and one request that has no log line.
+/// Sends one request of each kind that the server logs, and one request that it does not log.
 fn requests(ports: Ports) {
     for (path, body) in [
         ("/v3/kv/put", r#"{"key":"Zm9v","value":"c2VjcmV0"}"#),

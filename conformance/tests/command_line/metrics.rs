@@ -15,7 +15,7 @@ const ABSENT: &[(&str, &str)] = &[
     ("etcd_debugging_server_watch_send_loop_", "phases of etcd's loop"),
 ];
 
-/// Metrics that a single member has, and that are used by the alert rules and dashboards of etcd's mixin and of kube-prometheus.
+/// Metrics that the alert rules and dashboards of etcd's mixin and of kube-prometheus use. Only those of a single member are listed.
 const WATCHED: &[&str] = &[
     "etcd_cluster_version",
     "etcd_debugging_mvcc_db_compaction_keys_total",
@@ -236,8 +236,8 @@ fn every_series_of_etcd_is_there_and_counts_the_same() {
         "grpc_server_handling_seconds_count",
         "grpc_server_msg_received_total",
     ] {
-        // etcd's gRPC library counts the end of a client's stream as one more message. Also, when etcdctl is done with a stream, the
-        // server may see the stream's end or its cancellation first, and this order decides the status code.
+        // etcd's gRPC library counts the end of a client's stream as one more message. Also, the status code of a stream that etcdctl
+        // closes is random: it depends on whether the server first sees the stream's end or its cancellation.
         let by_chance = ["grpc_server_msg_received_total", "grpc_server_handled_total"]
             .contains(&name)
             .then_some("bidi_stream");

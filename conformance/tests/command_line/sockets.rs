@@ -122,7 +122,7 @@ fn metrics_are_encrypted_where_their_url_says_so() {
     same(&etcds(), |program| {
         certificates(program);
         let running = start(program, &https, &["--cert-file=server.pem", "--key-file=server.key", &flag]);
-        // The metrics port does not serve the etcd API. It answers such requests with 404, and it answers only over TLS.
+        // The metrics port does not serve the etcd API, and answers API requests with 404. It accepts only TLS connections.
         let refused = |scheme: &str| {
             let endpoint = format!("--endpoints={scheme}://127.0.0.1:{metrics}");
             let flags = [endpoint.as_str(), "--cacert=ca.pem", "--command-timeout=2s", "get", "x"];

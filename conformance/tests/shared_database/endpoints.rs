@@ -1,5 +1,5 @@
-//! Database endpoints that work with the Go kine work with our server too. With an endpoint that can't work, the start fails
-//! and gives the reason.
+//! Tests that our server accepts the database endpoints that work with the Go kine. If an endpoint cannot work, the start must
+//! fail with the reason.
 
 mod mysql;
 mod postgres;
@@ -46,8 +46,8 @@ fn openssl(database: &Database, lines: &str) {
     }
 }
 
-/// Makes `NAME.crt` and `NAME.key`, signed by the database server's CA. It has no extensions, so OpenSSL before 3.2 makes it an
-/// X.509 version 1 certificate.
+/// Creates `NAME.key` and the certificate `NAME.crt`, which the database server's CA signs. The certificate has no extensions, so
+/// OpenSSL before 3.2 creates it as X.509 version 1.
 fn certify(database: &Database, name: &str, subject: &str) {
     let lines = format!(
         "req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN={subject} -keyout {name}.key -out {name}.csr

@@ -73,7 +73,7 @@ async fn a_connection_that_is_cut_in_the_middle_of_a_commit_costs_no_write() {
         let proxy = Proxy::before(database.port()).await;
         let endpoint = database.endpoint().replace(&database.port().to_string(), &proxy.port.to_string());
         writers_on_all(engine, &endpoint, async |servers| {
-            // Cut repeatedly, because no answer is lost if a connection is idle or still being opened.
+            // Cut the connections repeatedly, because a cut loses no answer if the connection is idle or still being opened.
             for cuts in 0..CUTS_MAX {
                 more_writes(servers, 20).await;
                 if cuts >= 20 && proxy.lost() > 20 {
@@ -270,7 +270,7 @@ async fn a_full_disk_refuses_writes_until_it_has_space() {
     }
 }
 
-/// A write waits for as long as the database refuses the process, and the log names the remedy.
+/// While the database refuses the datastore process, a write waits instead of failing, and the log names the remedy.
 #[tokio::test]
 async fn a_database_that_refuses_a_process_is_waited_for() {
     let password = tempfile::NamedTempFile::new().unwrap();
@@ -293,7 +293,7 @@ async fn a_database_that_refuses_a_process_is_waited_for() {
         (
             owned("crowded"),
             "ALTER ROLE crowded CONNECTION LIMIT 0",
-            "too many connections for role \"crowded\"; allow more connections, or close some",
+            "too many connections for role \"crowded\"; raise the database server's connection limit, or close some connections",
             "ALTER ROLE crowded CONNECTION LIMIT -1",
         ),
         (
@@ -337,7 +337,7 @@ async fn a_database_that_refuses_a_process_is_waited_for() {
     }
 }
 
-/// Neither an old backup nor a replica that took over without the last commits may be mistaken for the current database.
+/// An old backup must not be mistaken for the current database. The same holds for a promoted replica that lacks the last commits.
 #[tokio::test]
 async fn a_postgres_that_lost_commits_is_not_used_until_a_person_decides() {
     for engine in Engine::each_postgres() {
@@ -425,9 +425,9 @@ async fn long_pause(engine: Engine) {
     for version in 0..10 {
         assert!(increment(&mut stale, "k", version).await.unwrap().is_some());
     }
-    // This writer continues with the key versions that it knows. One write is in flight when the pause begins, and is answered after
-    // the pause. The outcome of that write is unknown if the process notices its own timeout before it reads the database's answer,
-    // and the write's batch has been deleted.
+    // This writer keeps writing, with the key versions that it knows. One write is in flight when the pause begins, and is answered
+    // after the pause. The outcome of that write is unknown if two things happen: the process notices its own timeout before it
+    // reads the database's answer, and the write's batch has been deleted.
     let writer = tokio::spawn(async move {
         let mut version = 10;
         loop {

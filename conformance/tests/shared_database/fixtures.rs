@@ -30,7 +30,7 @@ async fn a_dump_of_format_1_opens_with_all_its_contents() {
         assert_eq!(contents(&server.endpoint()).await.unwrap(), fixture("expected.txt"), "{engine:?}");
 
         let channel = connect(&server.endpoint()).await.unwrap();
-        // The lease's deadline in the dump has passed. But no server was running meanwhile, so its holder had no chance to renew it.
+        // The lease's deadline in the dump has passed. But no server has run since the dump, so the holder had no chance to renew the lease.
         let mut leases = LeaseClient::new(channel.clone());
         let look_up = LeaseTimeToLiveRequest { id: 7, keys: true };
         let lease = leases.lease_time_to_live(look_up).await.unwrap().into_inner();

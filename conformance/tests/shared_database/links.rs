@@ -62,8 +62,8 @@ async fn a_process_behind_a_bad_link_writes_and_lets_the_others_write() {
     .await;
 }
 
-/// A process whose link dies in the middle of a statement leaves a database session that holds the lock and does not read. Any
-/// process of `+k0s.100` can leave such a session too.
+/// If a process loses its link in the middle of a statement, it leaves a database session that holds the write lock and is
+/// stuck. Any process of the release `+k0s.100` can leave such a session too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_that_holds_the_lock_and_does_not_read_is_ended() {
     use std::io::Write;

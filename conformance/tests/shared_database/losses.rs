@@ -1,4 +1,4 @@
-//! Two database servers have the same store: either both are writable, or a server that lacks commits replaces the other.
+//! Tests two database servers that hold the same store. Either both accept writes, or one that lacks commits replaces the other.
 
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::watch_client::WatchClient;

@@ -90,7 +90,8 @@ async fn increment(
     Ok(response.succeeded.then(|| response.header.unwrap().revision))
 }
 
-/// Returns all events of the keys below `c/` from revision 2 to `upto`, by revision. Panics if an event is missing or comes twice.
+/// Returns all events of the keys below `c/`, from revision 2 to `upto`, grouped by revision. Panics if an event is missing or
+/// comes twice.
 fn history(channel: Channel, upto: i64) -> JoinHandle<BTreeMap<i64, (Bytes, Bytes)>> {
     tokio::spawn(async move {
         let create = WatchCreateRequest {
@@ -283,7 +284,8 @@ async fn leases(engine: Engine) {
         let put = PutRequest { key: format!("k{id}").into(), lease: id, ..Default::default() };
         kv.put(put).await.unwrap();
     }
-    // Renew lease 1 through the other two processes in turn, until lease 2 has expired and much more than the time to live has passed.
+    // Renew lease 1 through the other two processes in turn. Continue until lease 2 has expired, and until much more than the
+    // leases' time to live has passed.
     let started = std::time::Instant::now();
     let mut renewals = 0;
     loop {

@@ -1,4 +1,4 @@
-//! Starts that fail until an operator fixes something, and database settings that must make no difference.
+//! Tests starts that fail until an operator fixes something. Also tests that certain database settings do not affect the datastore.
 
 use bytes::Bytes;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
@@ -34,8 +34,8 @@ async fn errors_that_need_a_person_name_the_database() {
     let other_authority = unknown_authority.replace("verify-full", "require&sslrootcert=")
         + mariadb.dir().join("ca.pem").to_str().unwrap();
     let refusals = [
-        (postgres, "newer", postgres.endpoint_of("newer"), "format 2, this release knows format 1"),
-        (mariadb, "newer", mariadb.endpoint_of("newer"), "format 2, this release knows format 1"),
+        (postgres, "newer", postgres.endpoint_of("newer"), "but this release supports only format 1"),
+        (mariadb, "newer", mariadb.endpoint_of("newer"), "but this release supports only format 1"),
         (postgres, "closed", postgres.endpoint_as(STRANGER, "closed"), "check the user and the password"),
         (mariadb, "closed", mariadb.endpoint_as(STRANGER, "closed"), "check the user and the password"),
         (postgres, "closed", postgres.endpoint_as(USER, "closed"), "must own the database"),

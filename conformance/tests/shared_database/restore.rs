@@ -23,7 +23,7 @@ fn restore(file: &Path, endpoint: &str) -> Result<(), String> {
     if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
 }
 
-/// An etcd with history, a lease, and more bytes than a restore sends at a time.
+/// Returns an etcd with a history and a lease. It has so much data that a restore needs several writes to the database.
 async fn used_etcd() -> Server {
     let etcd = Server::start(Flavor::Etcd, Options::default()).await.unwrap();
     let mut leases = LeaseClient::new(connect(&etcd.endpoint()).await.unwrap());

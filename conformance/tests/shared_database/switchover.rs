@@ -1,5 +1,5 @@
-//! Tests database connections that still work, but lead to a server that lacks the newest commit. No request may
-//! be answered from such a connection.
+//! Tests database connections that still work, but lead to a server that lacks the newest commit. The datastore must never
+//! answer a request with data from such a connection.
 
 use std::time::{Duration, Instant};
 
@@ -70,7 +70,7 @@ async fn reads_watches_and_snapshots_follow_a_switchover() {
     }
 }
 
-/// The database was put back to an older state, and another process has written to it since.
+/// The database was restored to an older state, and another process has written to it since then.
 #[tokio::test]
 async fn a_value_of_another_history_is_never_served() {
     for engine in Engine::each() {
@@ -86,7 +86,7 @@ async fn a_value_of_another_history_is_never_served() {
             client.range(RangeRequest { key: "a".into(), serializable: true, ..Default::default() }).await;
         assert!(read.is_err(), "{engine:?}: {read:?}");
         until_async("the process to stop", async || server.has_ended().await.unwrap().then_some(())).await;
-        assert!(server.log().contains("it has lost commits"), "{}", server.log());
+        assert!(server.log().contains("the database has lost commits"), "{}", server.log());
     }
 }
 
@@ -99,7 +99,7 @@ async fn another_store_is_neither_used_nor_changed() {
         kv(&server).await.put(put("a", "ours")).await.unwrap();
         let replace = "BEGIN; UPDATE kine_head SET cluster_id = 1; UPDATE kine_batches SET id = 1 WHERE seq > 0; COMMIT";
         database.sql("foreign_store", replace).unwrap();
-        until("the message", || server.log().contains("it contains another store").then_some(()));
+        until("the message", || server.log().contains("now contains another store").then_some(()));
         assert_eq!(database.sql("foreign_store", "SELECT format FROM kine_head").unwrap(), "1");
     }
 }

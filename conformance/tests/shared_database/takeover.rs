@@ -137,8 +137,8 @@ async fn takes_over(engine: Engine) {
         let said = String::from_utf8(theirs.output().unwrap().stderr).unwrap();
         let missing = if engine.is_postgres() { "column \"name\" does not exist" } else { "Unknown column" };
         assert!(said.contains(missing), "{said}");
-        // Stores of earlier releases lack the placeholder table `kine`, so a Go kine may have created its own table. Such
-        // stores must still open.
+        // A store that an earlier release has created lacks the placeholder table `kine`. So a Go kine may have created its own table
+        // of that name. Our server must still open such a store.
         database.sql(name, "DROP TABLE kine; CREATE TABLE kine (id INTEGER PRIMARY KEY)").unwrap();
         assert_eq!(conformance::contents::contents(&start().await.endpoint()).await.unwrap(), text);
     }

@@ -29,23 +29,23 @@ use crate::operation::rotation_record::RotationStore;
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// Pause between two checks of the clock, the files and the records.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Interval at which the archiver checks that this series still owns the backup target, and that the newest archive is still there.
+/// Interval at which the archiver checks that this process still owns the backup target, and that the newest archive is still there.
 const OWNER_EVERY: Duration = Duration::from_secs(60);
 /// Interval at which the backup target is checked for missing files.
 const SURVEY_EVERY: Duration = Duration::from_secs(3600);
 /// If a copy of a cluster has taken over the backup target, the original cluster has this much time to take the target back. The
-/// copy deletes nothing meanwhile.
+/// copy deletes nothing during that time.
 const PROBATION: Duration = Duration::from_secs(150);
 /// The delay between a change of a file and the next archive, if `continuous` is off. Further changes often follow the first one.
 const FILES_AFTER: Duration = Duration::from_secs(10);
-/// A new series begins after this time. So even a bucket that expires old files always has the newest link (the
-/// empty file that begins a series).
+/// A new series of backups begins after this time. Each series begins with an empty file (its link). So the newest link is
+/// always recent, and a bucket that expires old files does not delete it.
 const SERIES_MAX: Duration = Duration::from_hours(24);
 
 struct Archiver<'a> {
     term: &'a Term<'a>,
     in_charge: &'a InCharge,
-    /// An archive that was uploaded, but could not be noted in the backup record, for example because the datastore is full.
+    /// An archive that was uploaded, but is not yet noted in the datastore's `BackupRecord`, for example because the datastore is full.
     unrecorded: Option<Saved>,
     files: Files,
     files_differ_since: Option<Instant>,
@@ -57,7 +57,7 @@ struct Archiver<'a> {
     deadline: Deadline,
 }
 
-/// Takes archives until the series must end or `is_over` returns true. It never interrupts an upload.
+/// Takes archives until this series of backups must end, or until `is_over` returns true. It never interrupts an upload.
 pub async fn run(term: &Term<'_>, in_charge: &InCharge, is_over: impl Fn() -> bool) {
     let files = Files::default();
     let now = Instant::now();
@@ -97,7 +97,7 @@ fn round_deadline() -> Deadline {
     Deadline::new("the check of the backup target", TARGET_WITHIN)
 }
 
-/// Returns the time at which the cluster's newest series needs its next archive, or `None` if it needs an archive now.
+/// Returns the time at which the cluster's next archive is due, or `None` if its newest series of backups needs an archive now.
 pub fn next_due(
     lineage: &Lineage,
     saved: &Saved,
@@ -119,7 +119,7 @@ pub fn next_due(
 }
 
 impl Archiver<'_> {
-    /// Takes an archive or checks the target, if either is due. Returns false if the series must end.
+    /// Takes an archive or checks the target, if either is due. Returns false if this series of backups must end.
     async fn look(&mut self, mut record: BackupRecord) -> io::Result<bool> {
         let term = self.term;
         let job = self.term.job;
@@ -176,7 +176,7 @@ impl Archiver<'_> {
                     // Delete old files even after this error, because a full target may have caused it.
                     Err(error) => outcome = Err(error),
                 }
-                // List the target again: even a failed attempt can take long, and an archive may have been pinned or lost meanwhile.
+                // List the target again. Even a failed upload can take long, and an archive may have been pinned or lost during that time.
                 catalog = match Catalog::read(&target, Detail::Outline).await {
                     Ok(present) => present,
                     Err(error) => return outcome.and(Err(error)),
@@ -234,7 +234,8 @@ impl Archiver<'_> {
             .as_ref()
             .err()
             .map(|error| format!("old files stay in {}: {error}", term.job.settings.target));
-        let remedy = "allow deletions, or let the bucket expire old files and set spec.backup.appendOnly";
+        let remedy = "allow k0s to delete files in the backup target. Alternatively, set spec.backup.appendOnly and let the bucket \
+            expire old files";
         self.in_charge.old_files.show(Severity::Warning, message, remedy);
         pruned.unwrap_or(true)
     }

@@ -10,7 +10,7 @@ use super::target::Target;
 
 #[derive(Debug, Default)]
 pub struct Catalog {
-    /// The lineage (all series, in their order) of each cluster, by the cluster's identity.
+    /// Maps each cluster's identity to its lineage, which is the ordered list of its series of backups.
     pub clusters: BTreeMap<String, Lineage>,
     /// Names of the archives that are pinned, which protects them from deletion.
     pub pins: BTreeSet<String>,
@@ -24,18 +24,18 @@ pub struct Catalog {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detail {
     EachFile,
-    /// Consecutive files of changes are merged into one entry, which has the name of the last file.
+    /// Consecutive files of changes are listed as one entry, which has the name of the last file.
     Outline,
 }
 
-/// The archive or the series that the user has chosen, if the target has several histories.
+/// The archive or the series of backups that the user has chosen. A choice is needed if the target has several histories.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Choice<'a> {
     pub archive: Option<&'a str>,
     pub series: Option<&'a str>,
 }
 
-/// The missing revisions of each series that has any.
+/// Maps the name of a series of backups to its missing revisions. Series without gaps have no entry.
 type Gaps = BTreeMap<String, Vec<Range<i64>>>;
 
 struct Listing {
@@ -67,7 +67,7 @@ impl Listing {
         } else if let Some(files) = Archive::parse(FILES, &file) {
             self.of(files.series.clone()).files.push(files);
         } else if let Some(link) = Link::parse(&file.name) {
-            // An upload that seemed to fail may have arrived, and so may its retry. The series then has two links, so keep the newer one.
+            // An upload that seemed to fail may have succeeded. After the retry, the series then has two first files (links). Keep the newer one.
             let known = &mut self.of(link.series.clone()).link;
             *known = known.take().filter(|known| known.time > link.time).or(Some(link));
         } else if let Some(archive) = file.name.strip_prefix(PINS) {
@@ -154,7 +154,7 @@ impl Catalog {
         listing.finish()
     }
 
-    /// Returns all series (the lineage) of the chosen cluster, or of the only cluster. The lineage has at least one archive.
+    /// Returns the lineage (all series of backups) of the chosen cluster, or of the only cluster. The lineage has at least one archive.
     pub fn lineage(&self, choice: Choice<'_>) -> Result<&Lineage, String> {
         let is_chosen = |lineage: &&Lineage| {
             lineage.archives().any(|(_, archive)| choice.archive.is_none_or(|name| archive.file.name == name))
@@ -166,10 +166,10 @@ impl Catalog {
                 Err(format!("it has no scheduled archive {name}: see `k0s backup list`"))
             }
             ([], Choice { series: Some(name), .. }) => {
-                Err(format!("it has no series {name}: see `k0s backup list`"))
+                Err(format!("it has no series of backups with the name {name}: see `k0s backup list`"))
             }
             ([], _) => {
-                Err("it has no scheduled archive. To restore an archive that `k0s backup` has written, name its file".to_owned())
+                Err("it has no scheduled archive. To restore an archive from a manual `k0s backup`, give the path of that archive".to_owned())
             }
             _ => Err("it has archives of several clusters: choose an archive from `k0s backup list` with --archive"
                 .to_owned()),

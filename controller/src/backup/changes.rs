@@ -61,7 +61,7 @@ impl Revision {
     }
 }
 
-/// Compresses the content of a file while it grows, so that only the result is in memory.
+/// Compresses the content of a file as it is added, so that only the compressed bytes are kept in memory.
 pub struct Writer {
     frame: zstd::Encoder<'static, Vec<u8>>,
     message: Vec<u8>,
@@ -94,7 +94,7 @@ impl Writer {
     }
 }
 
-/// Decodes a file of changes, and checks that its series and revisions match its name.
+/// Decodes a file of changes, and checks that its header and its revisions match the file name.
 pub fn read(file: &Changes, compressed: impl Read) -> io::Result<Vec<Revision>> {
     let mut content = Vec::new();
     zstd::Decoder::new(compressed)?.take(BYTES_MAX).read_to_end(&mut content)?;

@@ -27,8 +27,8 @@ pub const TARGET_WITHIN: Duration = Duration::from_secs(120);
 /// Like `TARGET_WITHIN`, for the work that grows with the cluster or the target: writing an archive, and deleting old files.
 pub const BULK_WITHIN: Duration = Duration::from_secs(3600);
 const SHARE_EVERY: Duration = Duration::from_secs(2);
-/// The pause between two writes of the backup record, if only the newest saved state has changed. `UPTIME_EVERY` is the pause if
-/// only the uptime has changed.
+/// The pause between two writes of the `BackupRecord`, if the only news is that the backups reach a later state. If only the
+/// uptime has changed, the pause is `UPTIME_EVERY`.
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 const UPTIME_EVERY: Duration = Duration::from_secs(600);
 /// An archive counts as dated in the future only if it is ahead by more than this. The controllers' clocks differ by less.
@@ -126,14 +126,15 @@ impl InCharge {
         });
         let rival = lineage.open_rival().map(|place| {
             format!(
-                "a copy of this cluster has written the series {}, so a restore will ask which series to use",
+                "a copy of this cluster has written its own backups to the same target (series {}), so a restore will ask which backups \
+                 to use",
                 lineage.series[place].name
             )
         });
         self.rival.show(
             Severity::Error,
             rival,
-            "give the copy another target, and run `k0s backup adopt` here",
+            "configure another backup target in the copied cluster, then run `k0s backup adopt` in this cluster",
         );
         let future = lineage.archives().find(|(_, archive)| archive.time > Timestamp::now() + FUTURE_MIN);
         let future = future.map(|(_, archive)| {
@@ -200,7 +201,8 @@ impl Monitor {
         self.lock().as_ref()?.report.reach.clone()
     }
 
-    /// Keeps the report in sync with the backup record: the controller in charge writes it, and the other controllers read it.
+    /// Shares the backup status through the datastore. The controller that takes the backups writes the status, and the other
+    /// controllers read it.
     pub async fn share(self, paths: Paths) {
         let mut of_other = Vec::new();
         let mut written = Instant::now();

@@ -27,7 +27,7 @@ pub fn write<T>(
 /// The private keys that decrypt backups.
 pub struct Identities {
     keys: Vec<Box<dyn Identity + Send + Sync>>,
-    /// Accepting unencrypted files is a risk: anyone who can write to the target can add one with their own CA and manifests.
+    /// Accepting unencrypted files is a risk: anyone who can write to the target could add an archive with their own CA and manifests.
     accepts_clear_text: bool,
 }
 
@@ -68,7 +68,7 @@ impl Identities {
             return match self.accepts_clear_text {
                 true => Ok(Box::new(file)),
                 false => refused(
-                    "it is not encrypted, although --identity is given: if you trust it, add --allow-unencrypted",
+                    "the file is not encrypted, although --identity is given: if you trust the file, add --allow-unencrypted",
                 ),
             };
         }
@@ -76,12 +76,12 @@ impl Identities {
             .and_then(|file| file.decrypt(self.keys.iter().map(|key| &**key as &dyn Identity)))
         {
             Ok(content) => Ok(Box::new(content)),
-            Err(DecryptError::NoMatchingKeys) if self.keys.is_empty() => {
-                refused("it is encrypted: name the file with its private key in --identity")
-            }
+            Err(DecryptError::NoMatchingKeys) if self.keys.is_empty() => refused(
+                "the backup is encrypted: use --identity to name the file that contains the private key",
+            ),
             Err(DecryptError::NoMatchingKeys) => refused(
-                "no key of --identity can decrypt it: add the private key for the spec.backup.encryptTo that was set when the \
-                    backup was taken",
+                "none of the keys in --identity can decrypt the backup. Add the private key that matches spec.backup.encryptTo, as it \
+                 was set at the time of the backup",
             ),
             Err(DecryptError::Io(error)) => Err(error),
             Err(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "its encryption is damaged")),

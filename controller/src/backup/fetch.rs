@@ -67,20 +67,23 @@ pub fn fetch<'a>(
     }
     let idle = if chain.changes.is_empty() { SEND_AFTER } else { SEND_QUIET_AFTER };
     if matches!(chain.point, Point::Time(time) if time > chain.end().0 + idle) {
-        tracing::warn!("the target has no changes between {} and the requested time", shown(reached.0));
+        tracing::warn!(
+            "the backup target has no saved changes between {} and the requested time",
+            shown(reached.0)
+        );
     }
     Ok((restore, reached))
 }
 
-/// Downloads the archive with the newer configuration and manifests to a temporary file, so that this download need not wait for
-/// the download of the main archive.
+/// Downloads the archive that has the newer configuration and manifests. It goes to a temporary file, so that its download does
+/// not have to stay open while the main archive is downloaded.
 fn download(reader: &Reader, files: &Archive, paths: &Paths) -> anyhow::Result<std::fs::File> {
     let made = std::fs::create_dir_all(&paths.data_dir).and_then(|()| tempfile::tempfile_in(&paths.data_dir));
     let mut copy = made.with_context(|| format!("cannot write to {}", paths.data_dir.display()))?;
     if let Err(error) = reader.archive(&files.file).and_then(|mut content| io::copy(&mut content, &mut copy))
     {
         let way_out = if is_damage(&error) {
-            "; remove this file from the target to restore with the earlier configuration and manifests"
+            ". To restore with the earlier configuration and manifests, remove this file from the backup target"
         } else {
             ""
         };

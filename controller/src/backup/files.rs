@@ -1,4 +1,4 @@
-//! Notices changes to the files that a restore needs, and uploads the files alongside the datastore's changes.
+//! Notices when the files that a restore needs (keys, manifests, configuration) change, and uploads them to the backup target.
 
 use std::convert::Infallible;
 use std::fs::{self, File};
@@ -55,8 +55,8 @@ impl Files {
         in_charge.named_files.show(
             Severity::Warning,
             (!self.lacks.is_empty()).then(|| self.lacks.join("; ")),
-            "correct the file or the configuration if you can. Otherwise keep your own off-site copy of the files or keys that the backup \
-             lacks",
+            "if possible, fix the file, or its path in the configuration. Otherwise keep your own off-site copy of the missing files or \
+             keys",
         );
     }
 
@@ -90,8 +90,8 @@ impl Files {
             self.digest.clear();
             return self.update(job);
         }
-        // Files with login credentials may be renewed every hour. An archive for each renewal would push the scheduled
-        // archives out of the target.
+        // Files with login credentials may be renewed every hour. Do not take an archive for each renewal, because so many archives
+        // would cause the scheduled archives to be deleted early.
         let waits_for_archive = |path: &Path| {
             !job.settings.continuous
                 && !directories.iter().any(|directory| path.starts_with(directory))
@@ -111,8 +111,8 @@ impl Files {
     }
 }
 
-/// Collects the stamps of all files below `path`, except hidden files such as those of editors and git. In a loop of symlinks,
-/// the recursion ends at the kernel's limit on nested symlinks.
+/// Collects a `Stamp` for each file below `path`. Hidden files, such as those of editors and git, are skipped. In a loop of
+/// symlinks, the recursion ends at the kernel's limit on nested symlinks.
 fn stamp(path: &Path, stamps: &mut Vec<Stamp>) {
     match fs::metadata(path) {
         Ok(found) if found.is_file() => {

@@ -6,11 +6,11 @@ use super::catalog::{Catalog, Choice, Detail};
 use super::changes;
 use super::route::{Point, reachable};
 
-/// Plans restores from a target with these file names, and decodes the uncompressed `content` as if it were each of the files of
-/// changes. Returns the number of revisions that it has decoded.
+/// Plans restores from a backup target that has these file names. For each file of changes, it decodes `content` as that file's
+/// uncompressed content. Returns the number of decoded revisions.
 ///
 /// # Panics
-/// If a route has a gap.
+/// If a planned restore lacks some revisions.
 pub fn read(names: &str, content: &[u8]) -> usize {
     let catalog = Catalog::of(names.lines().map(str::to_owned), Detail::EachFile);
     for (_, chain) in [Point::Newest, Point::Revision(7), Point::Time(Timestamp::UNIX_EPOCH)]

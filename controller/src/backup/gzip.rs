@@ -1,11 +1,11 @@
-//! Reads a gzip file as `gzip -d` does: all its members, one after the other, and then any zeros that fill up its last block.
+//! Reads a gzip file as `gzip -d` does: all its concatenated streams (members), and then any zeros that pad the end of the file.
 
 use std::io::{self, BufRead, BufReader, Read};
 
 use flate2::bufread::GzDecoder;
 
 pub struct Gzip<R> {
-    /// `None` after the last member.
+    /// The gzip stream (member) that is being read. `None` after the last one.
     member: Option<GzDecoder<BufReader<R>>>,
 }
 

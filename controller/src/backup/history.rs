@@ -1,4 +1,4 @@
-//! Reads from a cluster's backup target which objects the cluster had at an earlier time, and how they changed. Blocks.
+//! Reads a cluster's past from its backup target: the objects at an earlier time, and their changes. Blocks.
 //!
 //! `local` answers the same questions from the history that a controller keeps by default.
 
@@ -36,7 +36,7 @@ pub use decoder::Decoder;
 pub use names::{Name, Selection};
 pub use served::Served;
 
-/// Stored values at one time.
+/// The values that the datastore had at one point in time.
 pub struct State {
     pub values: BTreeMap<Name, Bytes>,
     pub keyring: Keyring,
@@ -102,14 +102,14 @@ pub fn state(
             take(event.kv.unwrap_or_default(), is_deleted);
         }
     }
-    // If no keyring can be opened, only the Secrets are unreadable. Try every stored (sealed) version of the keyring, newest first,
-    // because a key rotation since the archive may have encrypted the same keys again with a new seal.
+    // The keyring (the keys of the Secrets) is itself stored encrypted. Try all its stored versions, newest first, because a
+    // rotation since the archive may have encrypted it with a new key (seal). If no version can be opened, only Secrets are unreadable.
     let keyring = sealed.iter().rev().find_map(|sealed| Some(seals.open(sealed).ok()?.0)).unwrap_or_default();
     Ok(State { values, keyring, reached })
 }
 
-/// Calls `visit` with each change of the chosen cluster since a time. Changes that a copy of the cluster has written are left
-/// out, unless the user has chosen the copy's series of backups.
+/// Calls `visit` with each change of the chosen cluster since a time. Changes from a copy of the cluster are left out, unless
+/// the user has chosen that copy's backups with `--series`.
 pub fn changes(
     reader: &Reader,
     catalog: &Catalog,
@@ -130,7 +130,7 @@ pub fn changes(
     };
     anyhow::ensure!(
         !files.is_empty(),
-        "the target has no changes: set spec.backup.continuous, or compare archives with `k0s history diff`"
+        "the backup target has no record of individual changes: set spec.backup.continuous, or compare archives with `k0s history diff`"
     );
     files.retain(|file| file.time >= since);
     let mut last = BTreeMap::new();
@@ -141,7 +141,7 @@ pub fn changes(
         let seen = last.entry(&file.series).or_insert(file.first - 1);
         if file.first > *seen + 1 {
             tracing::warn!(
-                "the target lacks the revisions {} to {}, from before {}",
+                "the backup target lacks the revisions {} to {}. These changes were made before {}",
                 *seen + 1,
                 file.first - 1,
                 shown(file.time)

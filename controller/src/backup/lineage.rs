@@ -1,8 +1,8 @@
 //! Orders the series of backups that one cluster has written to a backup target. Pure.
 //!
-//! A series is the set of files that one process has written while its clock was steady. Its number gives its place in the
-//! order, and its link (an empty file) names its parent series. Timestamps order only the files within one series.
-//! A *rival* is a series that a copy of the cluster has written.
+//! A series is the set of files that one process has written while nobody changed its clock. Each series has a number, which
+//! gives the order. It begins with an empty file (its link), whose name identifies the parent series. Timestamps order only the
+//! files within one series. A *rival* is a series that a copy of the cluster has written.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::names::{Archive, Changes, Kind, Link, number_of};
 /// Time and revision of a state of the cluster.
 pub type Moment = (Timestamp, i64);
 
-/// The files of one series. Each list is sorted by revision.
+/// The backup files that one process has written in one uninterrupted period. Each list is sorted by revision.
 #[derive(Debug, Default)]
 pub struct Series {
     pub name: String,
@@ -33,8 +33,8 @@ pub struct Lineage {
     pub series: Vec<Series>,
 }
 
-/// One continuous history: a series, preceded by the ancestor series whose changes it continues. Each series is paired with the
-/// last revision that it contributes.
+/// One continuous history. It consists of a series of backups, and the earlier series (ancestors) that this series continues. Each
+/// series is paired with the last revision that it contributes.
 pub struct Line<'a>(Vec<(&'a Series, i64)>);
 
 impl Series {
@@ -58,7 +58,8 @@ impl Lineage {
     pub fn of(mut series: Vec<Series>) -> Lineage {
         let linked = |series: &Series| Some((series.link.clone()?, series.revision()));
         let links: Vec<_> = series.iter().filter_map(linked).collect();
-        // A cluster that has rolled back to `+k0s.100` writes unnumbered series between the numbered ones.
+        // The release `+k0s.100` does not number its series of backups. After a rollback to that release, unnumbered series lie between
+        // the numbered ones.
         let number_before = |series: &Series| {
             if let Some((child, _)) = links.iter().find(|(link, _)| link.parent == series.name) {
                 return number_of(&child.series)?.checked_sub(1);
@@ -80,9 +81,9 @@ impl Lineage {
         lineage
     }
 
-    /// Follows the chain of parents from the newest series, and marks the series that the chain skips as rivals
-    /// (written by a copy of the cluster). Series that were skipped by a restore or by `k0s backup adopt` are not
-    /// rivals, because the real cluster wrote them.
+    /// Marks the series of backups that a copy of the cluster has written (the rivals). It follows the chain of parents from the
+    /// newest series, and a series that the chain skips is a rival. The exception is a series that a restore or `k0s backup adopt` has
+    /// skipped, because the real cluster wrote it.
     fn mark_rivals(&mut self) {
         let mut end = self.series.len();
         while let Some(place) = end.checked_sub(1) {
@@ -127,7 +128,7 @@ impl Lineage {
         self.series.iter().map(Series::revision).max().unwrap_or(0)
     }
 
-    /// The highest uptime that the files of this lineage show.
+    /// Returns the highest uptime in these files. The uptime is the total time for which the cluster has been taking backups.
     pub fn uptime(&self) -> Duration {
         let at_end = |series: &Series| {
             let link = series.link.as_ref()?;
@@ -136,8 +137,8 @@ impl Lineage {
         self.series.iter().filter_map(at_end).max().unwrap_or_default()
     }
 
-    /// Returns the index of the newest series that a copy of the cluster has written and that has data. Series from before the last
-    /// `k0s backup adopt` do not count.
+    /// Returns the index of the newest series of backups that comes from a copy of the cluster. Empty series do not count, and
+    /// neither do series from before the last `k0s backup adopt`.
     pub fn open_rival(&self) -> Option<usize> {
         let mut undecided =
             self.series.iter().enumerate().rev().take_while(|(_, series)| !series.is(Kind::Adopted));
@@ -190,7 +191,7 @@ impl<'a> Line<'a> {
         })
     }
 
-    /// The file of changes from which the next series continues.
+    /// Returns the last file of changes of this history. The next series of backups continues from that file.
     pub fn last_changes(&self) -> Option<&'a Changes> {
         self.changes()
             .filter(|(file, last)| file.last == *last)

@@ -1,7 +1,8 @@
-//! A model test: simulates a year of a backup target in memory, and restores every promised state after each step.
+//! A model test that simulates a year of a backup target in memory. After each step, it restores every state that the backups
+//! must be able to restore.
 //!
-//! It uses the real code for names, ownership, the schedule, retention, routes and the replay. The datastore is modelled as a
-//! chain of random states, in which each change names the state before it. Set `K0S_TEST_SEED` to repeat a run.
+//! It uses the real code for names, ownership, the schedule, retention, the choice of files and the replay. The datastore is
+//! modelled as a chain of random states, in which each change names the state before it. Set `K0S_TEST_SEED` to repeat a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -52,7 +53,7 @@ struct Cluster {
     machine: u64,
     key: u32,
     clock_error: SignedDuration,
-    /// The series of the running process, and the last revision that it has sent.
+    /// The series of backups that the running process is writing, and the last revision that the process has uploaded.
     term: Option<(Link, i64)>,
     uptime: Duration,
 }
@@ -73,7 +74,7 @@ struct World {
     is_continuous: bool,
     target: BTreeMap<String, Content>,
     promises: Vec<Promise>,
-    /// The first and last time of each series, by the clock of its writer.
+    /// The start and end time of each series of backups, by the clock of the machine that wrote it.
     spans: BTreeMap<String, (Timestamp, Timestamp)>,
     pinned: Option<Promise>,
     seen_by_clients: i64,
@@ -170,8 +171,8 @@ impl World {
         Some(promise)
     }
 
-    /// Uploads the controller's files and one file of changes. Returns the states that must now be restorable, from the revision of
-    /// the uploaded files on.
+    /// Uploads the controller's files and one file of changes. Returns the states that must now be restorable, starting at the
+    /// revision of the uploaded files.
     fn send(&mut self, cluster: &mut Cluster) -> Vec<Promise> {
         if !self.is_continuous {
             return Vec::new();
@@ -307,7 +308,7 @@ impl World {
         self.begin(original).unwrap();
         assert_eq!(self.begin(&mut copy), Err(Refusal::Taken));
         let error = self.restore(&self.catalog(Detail::EachFile), Point::Newest, None).unwrap_err();
-        assert!(error.to_string().contains("histories compete"), "{error}");
+        assert!(error.to_string().contains("conflicting histories"), "{error}");
         original.record.wants_adoption = true;
     }
 

@@ -1,9 +1,9 @@
 //! The files that a configuration refers to by name ("named files"), such as an `encryption-provider-config`, and
 //! their copies in a backup.
 //!
-//! Invariant: the backup, the status, the drill and the restore find the files by one search, so they agree on which are needed.
-//! The backup and the status read this machine, and the drill and the restore read only the archive. `references` has the search,
-//! `saved` the format, and `placement` puts the files back.
+//! Invariant: a backup, `k0s status`, a drill (test restore) and a restore all use the same search, so they agree on which files
+//! are needed. The first two read this machine, and the last two read only the archive. `references` implements the search,
+//! `saved` defines the format in the archive, and `placement` puts the files back.
 
 mod placement;
 mod references;
@@ -137,8 +137,8 @@ impl NamedFiles {
         self.files.iter().flat_map(NamedFile::lacks).collect()
     }
 
-    /// Returns the operator's own EncryptionConfiguration without its KMS providers, for an API server that must not reach the
-    /// machine's KMS plugins. `None` if the cluster has no such configuration, or if the backup lacks it.
+    /// Returns the operator's own EncryptionConfiguration without its KMS providers. It is for an API server that must not connect to
+    /// the machine's KMS plugins. `None` if the cluster has no such configuration, or if the backup lacks it.
     pub fn encryption_without_kms(&self) -> Option<String> {
         // If the argument is given twice, kube-apiserver uses the last one.
         match &self.files.iter().rfind(|file| file.reference.has_keys_of_secrets)?.state {
@@ -157,7 +157,7 @@ impl NamedFile {
             FileState::Read(content) if self.reference.has_keys_of_secrets => {
                 let lacking = |name| {
                     format!(
-                        "the keys of the KMS provider {name:?}, which {path} names: these keys never leave the KMS"
+                        "the keys of the KMS provider {name:?} (configured in {path}), because these keys never leave the KMS"
                     )
                 };
                 references::kms_providers(&content.bytes).into_iter().map(lacking).collect()
@@ -188,7 +188,7 @@ fn read(path: &Path) -> io::Result<Content> {
         return Err(io::Error::other("it is not a regular file"));
     }
     let mut bytes = Vec::new();
-    // Open without blocking, because the file may have been replaced by a pipe meanwhile, which would block the backup.
+    // Open without blocking. The file may have been replaced by a pipe since it was checked, and a pipe would block the backup.
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
     if file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));

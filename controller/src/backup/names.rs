@@ -1,5 +1,5 @@
-//! The names of the files in a backup target. The names alone serve as the target's catalog.
-//! `docs/internals/formats/backup-target.md` describes them.
+//! The names of the files in a backup target. A listing of the names is enough to know what the target contains.
+//! `docs/internals/formats/backup-target.md` describes the names.
 
 use std::time::Duration;
 
@@ -36,7 +36,8 @@ pub struct Changes {
     pub first: i64,
     pub last: i64,
     pub time: Timestamp,
-    /// Digest of the file's last revision. A controller continues from this file only if that revision has the same digest in its datastore.
+    /// Digest of the file's last revision. A controller continues the backups after this file only if its own datastore has the same
+    /// digest for that revision.
     pub tail: String,
     pub file: Stored,
 }
@@ -46,9 +47,9 @@ pub struct Changes {
 pub struct Link {
     pub series: String,
     pub kind: Kind,
-    /// The earlier series from which the data of this series comes. Empty if there is none.
+    /// The name of the earlier series of backups that this series continues. Empty if there is none.
     pub parent: String,
-    /// The last revision of the parent series that belongs to the history of this series. 0 if there is a gap between the two series.
+    /// The last revision that this series of backups shares with its parent series. 0 if there is a gap between the two series.
     pub shared: i64,
     pub time: Timestamp,
     /// The total time for which the cluster had been taking backups at `time`, measured with monotonic clocks.
@@ -57,14 +58,14 @@ pub struct Link {
     pub machine: String,
 }
 
-/// The reason why a series began.
+/// The reason why a new series of backups began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The target was empty.
     Founded,
-    /// Another process of the same cluster continued the parent series.
+    /// Another process of the same cluster has taken over from the writer of the previous (parent) series.
     Resumed,
-    /// The process that wrote the parent series continued it.
+    /// The process that wrote the previous (parent) series has begun this one too.
     Renewed,
     /// The cluster was restored from a backup, and replaces the cluster that last wrote to the target.
     Restored,
@@ -122,7 +123,7 @@ impl Stored {
         self.name.contains(&format!("_{}.", checksum(sha256)))
     }
 
-    /// True for a partial archive that a controller was writing to a directory when it was killed.
+    /// True for a partial archive. A controller leaves such a file in a target directory if it is killed while writing.
     pub fn is_unfinished(&self) -> bool {
         self.name.strip_prefix('.').is_some_and(|name| name.starts_with(ARCHIVE) && name.ends_with(".new"))
     }
@@ -208,7 +209,7 @@ impl Link {
         })
     }
 
-    /// Returns the cluster's uptime at `time`, which must be within the series that this link begins.
+    /// Returns for how long the cluster had been taking backups at `time`. `time` must be within this link's series of backups.
     pub fn uptime_at(&self, time: Timestamp) -> Duration {
         self.uptime + Duration::try_from(time.duration_since(self.time)).unwrap_or_default()
     }

@@ -1,11 +1,11 @@
-//! Keeps the cluster from acting on outdated records after a restore, or after a failover that has lost commits.
+//! Keeps the cluster from acting on outdated records after a restore, or after a database failover that has lost commits.
 //!
-//! A restore leaves a note beside the database. The first start acts on the note before kube-apiserver runs, whichever storage
-//! is configured then. A failover happens while the controllers run, and shows only as a jump in the revisions, which
+//! A restore leaves a note file beside the database. The first start acts on the note before kube-apiserver runs, whichever
+//! storage is configured then. A failover happens while the controllers run. Its only sign is a jump in the revisions, which
 //! [`follow`] looks for.
 //!
-//! Invariant: no machine acts on the record of an operation from before either event. `docs/internals/going-back.md` lists every
-//! record.
+//! Invariant: after either event, no machine continues an operation (such as an upgrade) that was recorded before the event.
+//! `docs/internals/going-back.md` lists every record.
 
 mod controllers;
 mod operations;
@@ -39,23 +39,24 @@ const JUMP_MIN: i64 = 1_000_000_000;
 const RENEW_AFTER: i64 = JUMP_MIN / 10;
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The beginning of 2026. A count of microseconds since then fits exactly into a JSON number for 285 years.
+/// The beginning of 2026. For the next 285 years, the number of microseconds since then fits into a JSON number without rounding.
 const EPOCH: Timestamp = Timestamp::constant(1_767_225_600, 0);
-/// A clock that shows fewer than this many microseconds (about twelve days) since [`EPOCH`] is assumed not to be set.
+/// If the clock shows a time less than this many microseconds (about twelve days) after [`EPOCH`], it is assumed not to be set.
 const CLOCK_MIN: i64 = 1_000_000_000_000;
 /// A margin for revisions that are in no backup. The number is from etcd's documentation: a week of 1,500 writes a second.
 const UNSAVED_MAX: i64 = 1_000_000_000;
 
-/// Returns the revision at which a restored store begins. The store has no history before it, so every client from before the
-/// restore must read everything again.
+/// Returns the revision at which a restored store begins. The store has no history before this revision, so every client from
+/// before the restore must read everything again.
 ///
-/// The revision is the current time in microseconds, and no cluster writes more than once a microsecond. So the revision is also
-/// higher than the revisions of an earlier incarnation of the cluster that has left no backup.
+/// The revision is the current time in microseconds, and no cluster writes more than once a microsecond. So the revision is higher
+/// than any that the cluster has used before, even if those revisions are in no backup.
 pub fn first_revision(highest_known: i64, now: Timestamp) -> i64 {
     let of_clock = (now.as_microsecond() - EPOCH.as_microsecond()).max(0);
     match of_clock > highest_known.max(CLOCK_MIN) {
         true => of_clock,
-        // This machine's clock is behind, or the clock of an earlier restore was ahead. A later restore still begins at a higher revision.
+        // This machine's clock is behind, or an earlier restore ran with a clock that was ahead. Add the clock's value anyway, so that
+        // a later restore still begins at a higher revision.
         false => highest_known.saturating_add(UNSAVED_MAX + of_clock),
     }
 }

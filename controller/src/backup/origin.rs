@@ -8,7 +8,7 @@ use worker::host::paths::Paths;
 
 use crate::config::{self, release};
 
-/// The name of the origin's file, in the run directory and in archives.
+/// The name of the file that stores an `Origin`, in the run directory and in archives.
 pub const NAME: &str = "k0s-origin.json";
 /// Flags that are not saved, because their values name the old machine's files or its join token.
 const OF_THE_MACHINE: [&str; 7] =
@@ -26,7 +26,7 @@ pub fn file(paths: &Paths) -> PathBuf {
 }
 
 impl Origin {
-    /// Extracts the flags from a controller's command line, given as `k0s status` shows it: with any join token hidden.
+    /// Extracts the flags from a controller's command line. Any join token in `arguments` must already be hidden, as in `k0s status`.
     pub fn of(arguments: &[String]) -> Origin {
         let mut rest =
             arguments.iter().skip_while(|word| !["controller", "server"].contains(&word.as_str())).skip(1);
@@ -54,7 +54,7 @@ impl Origin {
         )
     }
 
-    /// Returns `None` if the directory has no origin, as in an unpacked archive of `+k0s.100` or of upstream k0s.
+    /// Returns `None` if the directory lacks the file [`NAME`]. Archives of `+k0s.100` and of upstream k0s do not have that file.
     pub fn read(directory: &Path) -> Option<Origin> {
         serde_json::from_slice(&std::fs::read(directory.join(NAME)).ok()?).ok()
     }

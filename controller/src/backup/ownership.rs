@@ -1,9 +1,10 @@
 //! Decides whether a cluster may begin a new series of backups in a backup target. Pure.
 //!
-//! Invariant: a cluster owns a target if its datastore remembers the newest link there (the file that begins a
-//! series). A copy of the cluster's disk remembers the same link, so the copy can begin a series too. The writing
-//! process of the original cluster is then superseded while it still runs, which never happens within one
-//! cluster. So the original takes the target back, and the copy stops writing.
+//! Invariant: a cluster owns a target if its datastore has recorded the target's newest link (the file that begins a series).
+//!
+//! A copy of the cluster's disk has recorded the same link, so the copy can begin a series too. The original cluster then sees
+//! that another writer has replaced it while it was still writing. That never happens within one cluster, so the original takes
+//! the target back, and the copy stops writing.
 
 use super::lineage::{Lineage, Series};
 use super::names::{Changes, Kind, Link, number_of};
@@ -12,16 +13,19 @@ use super::record::BackupRecord;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error(
-        "it lacks what this cluster has written to it, for example because a disk is not mounted or is not shared by all controllers"
+        "the target lacks the backups that this cluster has written there. Perhaps a disk is not mounted, or is not shared by all \
+         controllers"
     )]
     Replaced,
-    #[error("it has the backups of another cluster")]
+    #[error("the target contains the backups of another cluster")]
     Foreign,
     #[error("this cluster was restored, and the original cluster may still use the target")]
     Restored,
     #[error("another copy of this cluster has written to the target, or this cluster's disk was rolled back")]
     Taken,
-    #[error("it has changes that this cluster lacks, for example because a disk was copied or rolled back")]
+    #[error(
+        "the target contains changes that this cluster does not have. Perhaps a disk was copied or rolled back"
+    )]
     Ahead,
 }
 
@@ -31,7 +35,7 @@ pub struct Candidate<'a> {
     pub machine: &'a str,
     /// The datastore's current revision.
     pub revision: i64,
-    /// True if this process has until now been writing the series that the backup record names.
+    /// True if this process was the writer of the series of backups that `record` names, up to now.
     pub was_writing: bool,
 }
 
@@ -39,13 +43,13 @@ pub struct Succession<'a> {
     pub number: u32,
     pub kind: Kind,
     pub parent: String,
-    /// The file of changes after which the new series continues, and the value for [`Link::shared`]. The series continues there only
+    /// The file of changes after which the new series of backups continues, and the value for [`Link::shared`]. This applies only
     /// if the file's last revision has the same content in the datastore.
     pub after: Option<(&'a Changes, i64)>,
 }
 
 impl Candidate<'_> {
-    /// Decides whether the candidate may begin the next series. `has_others` is true if the target has files of other clusters.
+    /// Decides whether this cluster may begin the next series of backups. `has_others` is true if the target has files of other clusters.
     pub fn succeed<'a>(&self, lineage: &'a Lineage, has_others: bool) -> Result<Succession<'a>, Refusal> {
         let numbers = lineage.series.iter().map(|series| &series.name).chain([&self.record.series]);
         let number = numbers.filter_map(|name| number_of(name)).max().unwrap_or(0).saturating_add(1);
@@ -64,7 +68,7 @@ impl Candidate<'_> {
         Ok(Succession { number, kind, parent: lineage.series[place].name.clone(), after })
     }
 
-    /// Returns the kind of the next series, and the index of the series whose history the datastore continues.
+    /// Returns why the next series of backups begins, and the index of the existing series that matches the datastore's history.
     fn judge(&self, lineage: &Lineage, has_others: bool) -> Result<(Kind, Option<usize>), Refusal> {
         let record = self.record;
         let head = lineage.head();
@@ -97,13 +101,14 @@ impl Candidate<'_> {
                 self.was_writing && later.windows(2).all(|pair| follows_unasked(pair[0], pair[1]));
             return is_passed_by_copy.then_some((kind, Some(own))).ok_or(Refusal::Taken);
         }
-        // The cluster may have rolled back to `+k0s.100` for a while, which adds series without a link.
+        // The cluster may have run the older release `+k0s.100` for a while. That release writes its series of backups without the
+        // first file (the link).
         let reached = lineage.series[own..].iter().take_while(|series| self.has_reached(series)).count();
         Ok((kind, Some(own + reached.checked_sub(1).ok_or(Refusal::Ahead)?)))
     }
 
-    /// For a target that only `+k0s.100` has written, and that therefore has no links: returns the newest series by revision or by
-    /// time, if the datastore has reached the revision of that series.
+    /// Finds the series of backups to continue, in a target that only the release `+k0s.100` has written. Such a target has no link
+    /// files. Returns the newest series by revision, or else by time, provided that the datastore has reached that series' revision.
     fn of_release_100(&self, lineage: &Lineage) -> Option<usize> {
         let places = 0..lineage.series.len();
         let by_clock = places.clone().max_by_key(|place| lineage.series[*place].end());

@@ -1,8 +1,8 @@
 //! Recognises the end of an upgrade Plan, after which the archiver takes an archive.
 //!
-//! A change of the release causes an archive in the middle of the Plan, and a restore should not return to that moment. The
-//! archiver compares the Plan with the backup record instead of waiting for a message, so it misses no end of a Plan while the
-//! controllers restart.
+//! The change of the release has already caused an archive in the middle of the Plan, but a restore should not return to that
+//! moment. The archiver compares the Plan with the `BackupRecord` instead of waiting for a notification. So it also notices a Plan
+//! that has ended while the controllers restarted.
 
 use std::io;
 
@@ -23,8 +23,8 @@ pub async fn read(datastore: &Client) -> io::Result<String> {
     Ok(plan.as_ref().and_then(digest).unwrap_or_default())
 }
 
-/// A Plan that is retried and fails in the same way gets the same digest. Otherwise each retry would cause an archive, and these
-/// would push the scheduled archives out of the target.
+/// A Plan that is retried and fails in the same way gets the same digest. Otherwise each retry would cause an archive, and so
+/// many archives would cause the scheduled archives to be deleted early.
 fn digest(plan: &Value) -> Option<String> {
     let end = match serde_json::from_value(plan["status"]["state"].clone()).ok()? {
         State::Completed => json!([plan["metadata"]["uid"], plan["metadata"]["annotations"][ATTEMPT]]),

@@ -1,6 +1,6 @@
-//! Deletes the files that `retention` no longer needs.
+//! Deletes the files that have expired according to `retention`.
 //!
-//! Invariant: it never deletes a file of another cluster, or a file whose name does not have the form of a scheduled backup's.
+//! Invariant: it deletes only files that belong to this cluster and are named like scheduled backups.
 
 use std::io;
 use std::time::Duration;

@@ -45,7 +45,7 @@ pub async fn checked(target: &Target, file: &Stored) -> io::Result<Pieces> {
             None if file.has_checksum(&hash.finalize()) => Ok(None),
             None => Err(io::Error::new(
                 ErrorKind::InvalidData,
-                "it is damaged: it does not have the checksum in its name",
+                "it is damaged: its content does not match the checksum in the file name",
             )),
         }
     });
@@ -76,7 +76,7 @@ impl Read for Download<'_> {
 }
 
 impl Reader {
-    /// Waits for a download. An error that does not mean damage is also stored in [`Reader::interruption`].
+    /// Waits for a download. If it fails for another reason than a damaged file, the error is also stored in [`Reader::interruption`].
     pub fn wait<T>(&self, download: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         self.runtime.block_on(download).inspect_err(|error| {
             self.interruption

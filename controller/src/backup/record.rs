@@ -15,15 +15,15 @@ pub const KEY: &str = "/k0s/backup/record";
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackupRecord {
-    /// The last series of backups that this cluster has begun, and the target to which that series is written.
+    /// The name of the last series of backups that this cluster has begun. The next field is the target of that series.
     pub series: String,
     pub target: String,
-    /// A new series whose first file (its link) may or may not have reached the target yet.
+    /// A new series of backups that is being started. Its first file (its link) may or may not have reached the target yet.
     pub pending: String,
     /// Set by a restore, and cleared when the first series of backups after the restore begins.
     pub restored: Option<Restored>,
-    /// Set once the target is found to have changes that this datastore lacks. The flag is stored because the datastore's revision
-    /// will later overtake the target's revision, and a comparison would then no longer show the difference.
+    /// True once the target was found to have changes that this datastore lacks. This must be stored, because the datastore's
+    /// revision will later overtake the target's revision. A comparison would then no longer show the difference.
     pub is_behind: bool,
     /// Set by `k0s backup adopt`.
     pub wants_adoption: bool,
@@ -37,9 +37,9 @@ pub struct BackupRecord {
 /// Describes the last restore. The names of the backup series are empty if a single archive file was restored.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Restored {
-    /// The series that the data comes from.
+    /// The series of backups from which the data was restored.
     pub series: String,
-    /// The series that owned the target at the time of the restore.
+    /// The series of backups that was the current one in the target at the time of the restore.
     pub head: String,
     /// The revision at which the restored store begins. It is higher than every revision in the backup.
     pub revision: i64,

@@ -30,8 +30,8 @@ use crate::datastore::client;
 use crate::os::blocking::blocking;
 
 pub const SEND_AFTER: Duration = Duration::from_secs(3);
-/// The delay before sending changes that touch only the keys in `QUIET`. It must be short enough that the next controller in
-/// charge still finds the last sent revision in the datastore, which keeps five minutes of changes.
+/// Changes that touch only the keys in `QUIET` are sent after this delay. If another controller takes over the backups, it must
+/// still find the last sent revision in the datastore. So the delay must be below the five minutes for which changes are kept.
 pub const SEND_QUIET_AFTER: Duration = Duration::from_secs(180);
 const QUIET: [&[u8]; 5] = [
     b"/registry/leases/",
@@ -45,7 +45,7 @@ const ENCRYPTION_BYTES: usize = 8 << 10;
 const QUEUED_FILES_MAX: usize = 3;
 const KNOWN_LEASES_MAX: usize = 256;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// Before a file is sent, the last check that this series still owns the target must not be older than this.
+/// Before it sends a file, this process checks that it still owns the target, unless the last check is more recent than this.
 const OWNER_EVERY: Duration = Duration::from_secs(10);
 
 struct File {
@@ -74,13 +74,14 @@ struct Recorder<'a> {
     in_charge: &'a InCharge,
     /// The last revision that was taken into a batch.
     revision: i64,
-    /// False until the series has its first file of changes. The next controller in charge needs such a file to continue from.
+    /// False until this series of backups has its first file of changes. If another controller takes over the backups, it needs such
+    /// a file to continue from.
     has_file: bool,
     batch: Option<Batch>,
     leases: BTreeMap<i64, i64>,
 }
 
-/// Sends changes until the series cannot continue or `is_over` becomes true. Returns after the last file was sent.
+/// Sends changes until this series of backups cannot continue, or `is_over` becomes true. Returns after the last file was sent.
 pub async fn run(term: &Term<'_>, in_charge: &InCharge, mut is_over: watch::Receiver<bool>) {
     let (queue, files) = mpsc::channel(QUEUED_FILES_MAX);
     let record = async {
@@ -111,7 +112,7 @@ pub async fn run(term: &Term<'_>, in_charge: &InCharge, mut is_over: watch::Rece
     }
 }
 
-/// Uploads the queued files. Returns after the last file, or when this series no longer owns the target.
+/// Uploads the queued files. Returns after the last file, or when this process no longer owns the target.
 async fn send(term: &Term<'_>, mut files: mpsc::Receiver<File>, in_charge: &InCharge) {
     let problem = in_charge.failure("changes");
     let mut open = None;
@@ -156,7 +157,7 @@ async fn seal(compressed: Vec<u8>, keys: Vec<String>) -> io::Result<(Output<Sha2
 }
 
 impl Recorder<'_> {
-    /// Returns when the series ends.
+    /// Collects the datastore's changes until this series of backups ends.
     async fn follow(&mut self, is_over: &mut watch::Receiver<bool>, problem: &Failure) -> io::Result<()> {
         let mut replies = self.term.datastore.watch(self.revision + 1).await?;
         problem.unless(Ok(()));
@@ -174,7 +175,7 @@ impl Recorder<'_> {
                 }
                 reply = replies.message() => reply,
             };
-            // A move of the datastore ends all watches, and that is no failure.
+            // A move of the datastore to another storage ends all watches. Do not report that as a failure.
             if reply.is_err() && std::mem::take(&mut has_had_events) {
                 self.flush().await?;
                 replies = self.term.datastore.watch(self.revision + 1).await?;
@@ -249,7 +250,7 @@ impl Recorder<'_> {
     }
 
     /// Flushes the batch, unless files are already queued. So while the target is slow or unreachable, the batch keeps growing. The
-    /// queue can hold more changes if its files are full.
+    /// queue has room for a fixed number of files, so larger files let it hold more changes.
     async fn flush_unless_queued(&mut self) -> io::Result<()> {
         match &mut self.batch {
             Some(batch) if self.queue.capacity() < QUEUED_FILES_MAX => {

@@ -1,4 +1,4 @@
-//! Puts a backup in the place of a stopped cluster, and prepares that cluster's other controllers to join it.
+//! Puts a backup in the place of a stopped cluster, and prepares that cluster's other controllers to join the restored cluster.
 //!
 //! ```text
 //! check, copy a database server's store ─► `restoring` ─► set the cluster aside ─► move the backup in ─► remove `restoring`
@@ -27,24 +27,24 @@ use crate::datastore::existing::{self, Remembered};
 use crate::os::fault;
 use crate::pki::{authorities, journal};
 
-/// This limit is longer than 30 s, the time after which a killed process no longer counts as a user of a database.
+/// Time limit for the database to become unused. A killed process still counts as a user for 30 s, so the limit is longer.
 const UNUSED_WITHIN: Duration = Duration::from_secs(45);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReplaceError {
     #[error(
-        "the archive is a backup of another cluster, whose CA is not the one in {0}, so nothing was replaced: check the archive and \
+        "the archive is a backup of another cluster: its CA differs from the CA in {0}. Nothing was replaced. Check the archive and \
          --data-dir. To replace this cluster anyway, move {0} away and repeat the command"
     )]
     OtherCluster(PathBuf),
     #[error(
-        "this controller keeps its data in {0}, which the archive's configuration does not name, so nothing was replaced: use --config to \
-         name the configuration with which k0s will start"
+        "this controller keeps its data in {0}, but the configuration in the archive does not name that storage. Nothing was replaced. \
+         Use --config to name the configuration with which k0s will start"
     )]
     UnknownStorage(String),
     #[error(
-        "k0s cannot restore into an external etcd (spec.storage.etcd.externalCluster), so nothing was replaced: restore etcd's own \
+        "k0s cannot restore into an external etcd (spec.storage.etcd.externalCluster), so nothing was replaced. Restore etcd's own \
          snapshot with etcdutl, or configure another storage and repeat the command"
     )]
     ExternalEtcd,
@@ -63,8 +63,8 @@ pub(crate) enum ReplaceError {
     )]
     Unsaved { database: String, source: Box<ConversionError> },
     #[error(
-        "this controller has the restored cluster, which has not started yet: start it, and run --rejoin only on the other controllers. \
-         To discard the restored data anyway, remove {0} and repeat the command"
+        "the cluster was restored on this controller, and has not started yet. Start k0s here, and use --rejoin only on the other \
+         controllers. To discard the restored data anyway, remove {0} and repeat the command"
     )]
     JustRestored(PathBuf),
     #[error("{0} contains no data of a controller: check --data-dir")]
@@ -141,10 +141,11 @@ pub(crate) fn prepare_to_rejoin(paths: &Paths) -> Result<(), ReplaceError> {
     Ok(replaced.end()?)
 }
 
-/// The part of the store that is outside of `<data>/db`.
+/// The part of the datastore's data that is outside of `<data>/db`.
 enum Outside {
     Nothing,
-    /// A SQLite database at a path of the user's choice. The restored database is kept beside it until it replaces that file.
+    /// A SQLite database at a path that the user has chosen. The restored database is first written beside that file, and replaces
+    /// the file later.
     File {
         file: PathBuf,
         restored: PathBuf,
@@ -158,7 +159,7 @@ enum Outside {
 
 impl Outside {
     fn of_file(file: &Path, restore: &Restore<'_>, known: &[Remembered]) -> Result<Outside, ReplaceError> {
-        // Upstream k0s does not record where its store is, so `known` may be empty.
+        // Upstream k0s does not record the location of its data, so `known` may be empty.
         let is_own = known.is_empty() || known.iter().any(|store| Path::new(&store.place) == file);
         if file.is_dir() || sqlite_has_data(file) && !is_own {
             return Err(ReplaceError::ForeignStore(file.display().to_string()));
@@ -205,7 +206,7 @@ impl Outside {
         tracing::info!("saving the content of {place}");
         conversion::copy(&Endpoint::Sql(server.clone()), &Endpoint::sqlite(&copy), 0)
             .map_err(|error| ReplaceError::Unsaved { database: name.clone(), source: Box::new(error) })?;
-        // A controller may have started meanwhile. One user of the database is expected, because making the copy above counts as a use.
+        // A controller may have started during the copy. One user of the database is expected, because the copy itself counts as a use.
         if runtime.block_on(server.reports_of_users())?.len() > 1 {
             return Err(ReplaceError::InUse(name));
         }
@@ -218,7 +219,7 @@ fn wait_until_unused(server: &SqlOptions, runtime: &Runtime) -> Result<(), Repla
     let newest_report = || runtime.block_on(server.reports_of_users()).map(|times| times.into_iter().max());
     let Some(first) = newest_report()? else { return Ok(()) };
     tracing::info!(
-        "a controller has used the {} in the last 30 s: waiting to see if it still runs",
+        "a controller has used the {} in the last 30 s: waiting to see if that controller is still running",
         server.address
     );
     let deadline = Instant::now() + UNUSED_WITHIN;
@@ -239,7 +240,7 @@ fn check_same_cluster(restore: &Restore<'_>) -> Result<(), ReplaceError> {
     let knows = |keys: &Path, other: &Path| {
         fs::read_to_string(other.join("ca.crt")).is_ok_and(|ca| journal::is_own_ca(keys, &ca))
     };
-    // Skip the check after an interrupted attempt, which has moved some of the keys away.
+    // Skip the check after an interrupted restore, because that restore has moved some of the keys away.
     let has_keys = own.join("ca.crt").exists() && check_complete(restore.paths()).is_ok();
     match has_keys && !knows(&own, &saved) && !knows(&saved, &own) {
         true => Err(ReplaceError::OtherCluster(own)),
@@ -247,9 +248,9 @@ fn check_same_cluster(restore: &Restore<'_>) -> Result<(), ReplaceError> {
     }
 }
 
-/// Returns the datastore that the next start will open. If the controller has so far used a store in another place, that old
-/// store is left as it is. In that case `configured` must be given from this machine's configuration, because a configuration
-/// that still named the old store would make the next start continue with the old data.
+/// Returns the datastore that the next start will open. If the controller has so far kept its data in another place, that old
+/// data is left as it is, and `configured` is required. Otherwise this machine's configuration might still name the old place,
+/// and the next start would continue with the old data.
 fn next_datastore(
     restore: &Restore<'_>,
     configured: Option<Datastore>,
@@ -273,7 +274,7 @@ fn next_datastore(
     Ok(datastore)
 }
 
-/// `None` if the archive has no valid configuration, which the restore has reported.
+/// Returns `None` if the archive has no valid configuration. The restore has already warned about that.
 fn datastore_of_archive(restore: &Restore<'_>) -> Option<Datastore> {
     let data_dir = &restore.paths().data_dir;
     let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir };

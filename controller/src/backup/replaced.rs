@@ -25,7 +25,8 @@ use crate::datastore::existing::{self, Held, Remembered};
 use crate::os::fault;
 
 const KEPT: &str = "retired-by-restore-";
-/// Files in `db` that belong to the store, in addition to [`LEFTOVERS`]. Most come from an unfinished move or conversion.
+/// Files in `db` that belong to the datastore, in addition to [`LEFTOVERS`]. Most are left by an unfinished move to another
+/// storage, or by an unfinished conversion.
 const OF_STORE: [&str; 8] = [
     "arrived",
     "incoming",
@@ -36,8 +37,8 @@ const OF_STORE: [&str; 8] = [
     "state.db.converted-wal",
     "state.db.lock",
 ];
-/// Paths in the data directory that tie a controller to its cluster, in addition to the store and the file that
-/// records the store's location.
+/// Paths in the data directory that tie a controller to its cluster. The datastore's own files, and the file that records their
+/// location, are handled separately.
 const OF_CLUSTER: [&str; 4] = ["etcd/member", "datastore.batch", "datastore.moves", KEYS];
 
 /// A data directory whose cluster is being set aside. No k0s starts on it until [`Replaced::end`].
@@ -51,11 +52,11 @@ impl<'a> Replaced<'a> {
     pub fn begin(paths: &'a Paths) -> Result<Replaced<'a>, FileError> {
         let replaced = Replaced { paths, directory: paths.database_dir().join(REPLACING) };
         if check_complete(paths).is_ok() {
-            // A controller may have run since an earlier attempt. So keep the files that the earlier attempt has set aside separately,
-            // because they belong to an older state.
+            // A controller may have run since an earlier attempt. The files that the earlier attempt has set aside then belong to an older
+            // state, so keep them in a separate directory.
             replaced.seal()?;
         }
-        // Create `replacing` first: a restore without --replace that finds only `restoring` deletes the cluster's files.
+        // Create `replacing` first. If only `restoring` existed, a restore without --replace would delete the cluster's files.
         for directory in [&replaced.directory, &paths.data_dir.join(RESTORING)] {
             fault::file_step("create directory", directory)?;
             files::ensure_directory(directory, PRIVATE)?;
@@ -76,7 +77,7 @@ impl<'a> Replaced<'a> {
         sync(&self.directory)
     }
 
-    /// Sets aside the store, the keys, and the subdirectories of the data directory that `further` names.
+    /// Sets aside the datastore's files, the keys, and the subdirectories of the data directory that are listed in `further`.
     pub fn take_cluster(&self, further: &[&str]) -> Result<(), FileError> {
         let kept = Paths { data_dir: self.directory.clone(), ..self.paths.clone() };
         for name in LEFTOVERS.iter().chain(&OF_STORE) {
@@ -116,7 +117,7 @@ impl<'a> Replaced<'a> {
     }
 }
 
-/// Moves a file or a directory, if it exists. A directory that the user has mounted or linked at `from` is emptied and stays.
+/// Moves a file or a directory, if it exists. If `from` is a mount point or a link to a directory, only its content is moved.
 fn set_aside(from: &Path, to: &Path) -> Result<(), FileError> {
     if !from.exists() {
         return Ok(());
@@ -151,8 +152,8 @@ pub(crate) fn all(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
     Ok(all)
 }
 
-/// Returns the stores that this controller has recorded as its cluster's store, either now or before a restore after which k0s
-/// has not started yet.
+/// Returns the locations that this controller has recorded for its cluster's data. These include the locations from before a
+/// restore, if k0s has not started since that restore.
 pub(super) fn known_stores(paths: &Paths) -> Result<Vec<Remembered>, FileError> {
     let directories = [paths.data_dir.clone(), paths.database_dir().join(REPLACING)].into_iter();
     directories
@@ -161,7 +162,7 @@ pub(super) fn known_stores(paths: &Paths) -> Result<Vec<Remembered>, FileError> 
         .collect()
 }
 
-/// Deletes the replaced data of a controller that is ready. Blocks.
+/// Deletes the old data that a restore has set aside. Call it once the controller is ready. Blocks.
 pub(crate) fn remove_all(paths: &Paths) {
     if let Err(error) = try_remove_all(paths) {
         tracing::warn!("cannot delete the old data that a restore has replaced: {}", with_causes(&error));

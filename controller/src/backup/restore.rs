@@ -39,7 +39,7 @@ use crate::pki::authorities;
 use crate::pki::journal::Journal;
 
 pub(super) const RESTORING: &str = "restoring";
-/// This directory exists in `<data>/db` while `replaced` sets the files of a cluster aside.
+/// This directory exists in `<data>/db` while the module `replaced` moves the old cluster's files out of the way.
 pub(super) const REPLACING: &str = "replacing";
 const DATABASE: &str = "db";
 /// The directory in `<data>/db` to which a restore moves the files of `pki` that the archive lacks. Only a reset deletes it.
@@ -78,7 +78,7 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// The inputs that a restore from a backup target needs in addition to the archive.
+/// The additional inputs for a restore from a backup target, besides the archive.
 #[derive(Default)]
 pub struct OfTarget<'a> {
     /// An archive with newer versions of the configuration and the other files, without the datastore.
@@ -105,7 +105,7 @@ pub enum RestoreError {
     Unpack(#[from] UnpackError),
     #[error("the archive is not a complete backup of a k0s controller, so nothing was restored: {}; use another backup", .0.join("; "))]
     Incomplete(Vec<String>),
-    #[error("{0} is a file here and a directory in the archive, or the reverse: move it away")]
+    #[error("{0} is a file on this machine but a directory in the archive, or the reverse: move it away")]
     InTheWay(PathBuf),
     #[error("the snapshot of the datastore cannot be restored")]
     Snapshot(#[source] Box<snapshot::RestoreError>),
@@ -115,7 +115,7 @@ pub enum RestoreError {
     File(#[from] FileError),
 }
 
-/// The error of starting k0s on a directory to which a backup was not completely restored.
+/// The error when k0s is started on a data directory in which a restore has not finished.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "a restore into {0} was interrupted: repeat `k0s restore` with the same flags, or remove everything with `k0s reset`"
@@ -129,7 +129,7 @@ pub fn check_complete(paths: &Paths) -> Result<(), Interrupted> {
     }
 }
 
-/// A backup that was checked and waits in the data directory. Dropping it leaves the directory as it was.
+/// A backup that was unpacked in the data directory and checked, but is not in place yet. Dropping it leaves the directory as it was.
 #[derive(Debug)]
 pub struct Restore<'a> {
     paths: &'a Paths,
@@ -191,8 +191,8 @@ impl<'a> Restore<'a> {
                     claim(paths)?;
                 }
                 make_database_dir(paths)?;
-                // Unpack in `db`: it is on the database's disk, and the cluster can still start if this process
-                // is killed meanwhile.
+                // Unpack in `db`, which is on the database's disk. The old cluster can then still start if this process is killed while it
+                // unpacks.
                 (paths.database_dir().join(RESTORING), false)
             }
         };
@@ -209,7 +209,7 @@ impl<'a> Restore<'a> {
     ) -> Result<(), RestoreError> {
         let at = |name: &str| self.directory.join(name);
         files::ensure_directory(&self.directory, PRIVATE)?;
-        // Empty the directory but keep it, because it may mark an earlier restore that was interrupted.
+        // Empty the directory but keep it, because its existence may show that an earlier restore was interrupted.
         for entry in fs::read_dir(&self.directory).map_err(FileError::on("read", &self.directory))? {
             remove(&entry.map_err(FileError::on("read", &self.directory))?.path())?;
         }
@@ -250,7 +250,8 @@ impl<'a> Restore<'a> {
         Origin::read(&self.directory)
     }
 
-    /// The files that the archive's configuration refers to. An archive of an earlier release is assumed to come from `data_dir`.
+    /// Returns the files that the archive's configuration refers to. An archive of an earlier release does not record its original
+    /// data directory, so `data_dir` is assumed.
     pub(crate) fn named_files(&self, data_dir: &Path) -> NamedFiles {
         NamedFiles::in_archive(&self.directory, self.configuration.as_deref().unwrap_or_default(), data_dir)
     }
@@ -347,7 +348,7 @@ pub(super) fn claim(paths: &Paths) -> Result<(), FileError> {
     Purpose::Data.of(&paths.data_dir).claim(NEW_DIRECTORY)
 }
 
-/// Replaces the files of an unpacked archive with those from an archive of newer files.
+/// Replaces the configuration, keys and manifests of an unpacked archive with the newer ones from the archive `files`.
 fn replace_files(files: impl Read, directory: &Path) -> Result<(), RestoreError> {
     CHANGING
         .iter()
@@ -531,7 +532,7 @@ fn restore_snapshot(
     Ok(())
 }
 
-/// Moves a file or a link, or merges a directory into `to`, which may exist. A mount point is emptied and stays.
+/// Moves a file or a link to `to`. A directory is merged into `to`, which may exist. A mount point is emptied, but not removed.
 pub(super) fn move_into(from: &Path, to: &Path) -> Result<(), FileError> {
     if from.is_symlink() || !from.is_dir() {
         return match rename(from, to) {
@@ -559,7 +560,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
     fs::rename(from, to).map_err(FileError::on("write", to))
 }
 
-/// Copies a file or a link durably. As with a rename, a link at `to` is replaced, and the file behind it stays as it is.
+/// Copies a file or a link durably. If `to` is a link, the link itself is replaced, as in a rename. The link's target is not changed.
 fn copy(from: &Path, to: &Path) -> Result<(), FileError> {
     if let Ok(target) = fs::read_link(from) {
         // An interrupted attempt may already have created the link.

@@ -1,7 +1,7 @@
 //! Decides which of a cluster's files in the backup target are no longer needed. Pure.
 //!
-//! Invariant: ages are measured in uptime, which setting a clock does not change. So the time in which no controller takes
-//! backups does not count, and the target keeps at least the files that `spec.backup` asks for.
+//! Invariant: ages count only the time in which a controller was taking backups (the uptime). Changing a clock does not affect
+//! this time. So the target keeps at least the files that `spec.backup` asks for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,9 +25,9 @@ pub struct Retention<'a> {
 
 #[derive(Debug, Default)]
 pub struct Expired {
-    /// The expired archives, and the links (first files) of the series that have no other files any more.
+    /// The expired files. These are archives, and the first file (link) of each series of backups that has no other files left.
     pub names: Vec<String>,
-    /// Maps each series to a revision. A file of changes of that series is expired if it ends before this revision.
+    /// Maps each series of backups to a revision. The files of changes in that series are expired if they end before this revision.
     changes_before: BTreeMap<String, i64>,
 }
 
@@ -73,8 +73,8 @@ impl Retention<'_> {
             expired.names.extend(old_files.map(|files| files.file.name.clone()));
             let tail = tail.filter(|tail| tail.series == series.name).map_or(i64::MAX, |tail| tail.last);
             expired.changes_before.insert(series.name.clone(), needed.min(tail));
-            // Even a series without data needs its link in two cases: to date a preceding series of `+k0s.100`, which has no link, and
-            // to identify an adjacent series as a rival (written by a copy of the cluster).
+            // A series of backups without data still needs its first file (the link) in two cases. The link gives the age of a preceding
+            // series from `+k0s.100`, which has no link itself. It also shows that a neighbouring series comes from a copy of the cluster.
             let is_needed = series.end().is_some()
                 || lineage.series[..place]
                     .last()
@@ -89,8 +89,8 @@ impl Retention<'_> {
         if let Some(link) = &lineage.series[place].link {
             return self.uptime.saturating_sub(link.uptime_at(archive.time));
         }
-        // A series of `+k0s.100` has no link, and so no uptime. Add the clock time from the archive to the last file of the series,
-        // and the uptime since the next link.
+        // Backups of `+k0s.100` have no link file, so their uptime is unknown. Estimate the age as a sum: the clock time from the
+        // archive to the last file of its series, plus the uptime since the next link file.
         let mut later = lineage.series[place..].iter();
         let ends = later
             .clone()
@@ -102,8 +102,8 @@ impl Retention<'_> {
             + Duration::try_from(end.duration_since(archive.time)).unwrap_or_default()
     }
 
-    /// True if the archive is the first of its day, week or month in UTC, and is young enough for `keepDaily`, `keepWeekly` or
-    /// `keepMonthly`, respectively.
+    /// True if `keepDaily`, `keepWeekly` or `keepMonthly` keeps the archive. The archive must be the first of its day, week or month
+    /// in UTC, and young enough for that setting.
     fn is_step(&self, before: Option<&Archive>, archive: &Archive, age: Duration) -> bool {
         let BackupSpec { keep_daily, keep_weekly, keep_monthly, .. } = *self.settings;
         [(keep_daily, 1, "%F"), (keep_weekly, 7, "%G %V"), (keep_monthly, 31, "%Y %m")].into_iter().any(

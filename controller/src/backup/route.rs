@@ -1,7 +1,7 @@
-//! Chooses the files in a backup target from which a given state of the cluster is restored. Pure.
+//! Chooses the files in a backup target that are needed to restore a given state of the cluster. Pure.
 //!
-//! Invariant: a chain has one history without a gap. If several histories have the state that was asked for,
-//! the user must choose.
+//! Invariant: the chosen files (a chain) belong to one history, and have no gap. If several histories contain the requested
+//! state, the user must choose.
 
 use jiff::Timestamp;
 
@@ -37,8 +37,8 @@ pub fn reachable((time, revision): Moment) -> String {
 }
 
 impl Point {
-    /// True if a state is at or before this point. Times are compared only within the point's own series of backups. The ancestors of
-    /// that series always count as earlier, whatever their clocks said.
+    /// True if a state is at or before this point. Times are compared only within the series of backups that contains the point.
+    /// States in the earlier series (its ancestors) always count as earlier, whatever their timestamps are.
     fn includes(self, (time, revision): Moment, is_of_ancestor: bool) -> bool {
         match self {
             Point::Newest => true,
@@ -56,7 +56,7 @@ impl Chain<'_> {
             .map_or((self.archive.time, self.archive.revision), |(file, last)| (file.time, *last))
     }
 
-    /// True unless the state is after the point that is to be restored.
+    /// True if the state is at or before the point that is to be restored.
     pub fn includes(&self, series: &str, moment: Moment) -> bool {
         self.point.includes(moment, series != self.series)
     }
@@ -70,7 +70,7 @@ impl Catalog {
 }
 
 impl Lineage {
-    /// Builds the chain from an archive towards the series at index `place`. Files of changes may overlap.
+    /// Builds the chain that starts at `archive` and leads to the series of backups at index `place`. Files of changes may overlap.
     pub fn chain<'a>(&'a self, place: usize, archive: &'a Archive, point: Point) -> Chain<'a> {
         let line = self.line(place);
         let series = &self.series[place].name;
@@ -81,8 +81,8 @@ impl Lineage {
                 break;
             }
             if file.first > reached + 1 {
-                // Retention keeps old archives without their changes. The first file of changes then begins near a later archive, and
-                // the missing revisions before it do not count as a gap.
+                // Old archives are kept longer than their changes. The first remaining file of changes then belongs to a later archive. In
+                // that case, the missing revisions before the file do not count as a gap.
                 let is_pruned = n == 0 && line.archives().any(|later| later.revision > reached);
                 chain.after_gap = (!is_pruned).then_some(file);
                 break;
@@ -163,7 +163,8 @@ impl Lineage {
     fn newest(&self, usable: &[usize]) -> Vec<usize> {
         let own = || usable.iter().copied().filter(|place| !self.series[*place].is_rival);
         let Some(last) = own().next_back() else { return usable.last().copied().into_iter().collect() };
-        // A series of `+k0s.100` has no link to its parent, so its place in the order is certain only if revisions and clocks agree.
+        // A series of backups from `+k0s.100` does not name its parent. Its place in the order is certain only if revisions and
+        // timestamps give the same order.
         let by_clock = own()
             .max_by_key(|place| self.end(*place).0)
             .filter(|place| *place != last && self.series[last].link.is_none());
@@ -175,7 +176,7 @@ impl Lineage {
             .collect()
     }
 
-    /// Returns the series that span `time`. If there are none, returns the series that ended last before `time`.
+    /// Returns all series of backups whose period includes `time`. If there are none, returns the series that ended last before `time`.
     fn at_time(&self, usable: &[usize], time: Timestamp) -> Vec<usize> {
         let has_begun = |place: &usize| {
             let series = &self.series[*place];
@@ -197,7 +198,8 @@ impl Lineage {
         places
     }
 
-    /// Returns the series that contain `revision`. If there are none, returns the last series with an archive before it.
+    /// Returns all series of backups that contain `revision`. If there are none, returns the last series that has an archive from
+    /// before `revision`.
     fn at_revision(&self, usable: &[usize], revision: i64) -> Vec<usize> {
         let has_it = |place: &usize| {
             let series = &self.series[*place];
@@ -224,12 +226,13 @@ impl Lineage {
         let option = |place: &usize| {
             let series = &self.series[*place];
             let (time, revision) = self.end(*place);
-            let note = if series.is_rival { ", written by a copy" } else { "" };
+            let note = if series.is_rival { ", written by a copy of the cluster" } else { "" };
             format!("--series {} (until {}, revision {revision}{note})", series.name, shown(time))
         };
         let options: Vec<_> = places.iter().map(option).collect();
         format!(
-            "its histories compete, for example because a copy of the cluster has run or a clock was changed: choose {}",
+            "it contains conflicting histories of the cluster. Perhaps a copy of the cluster has run, or a clock was changed. Choose a \
+             history with {}",
             options.join(" or ")
         )
     }
@@ -282,7 +285,7 @@ mod tests {
         }
         assert!(route(None, Point::Time(at(9))).unwrap_err().contains("oldest state"));
         assert!(route(Some(archive("other-1", 60, 60)), Point::Newest).unwrap_err().contains("--archive"));
-        // `+k0s.100` allowed a restored copy to write to the same target as its original.
+        // The release `+k0s.100` allowed a restored copy of a cluster to write to the same target as the original cluster.
         assert!(route(Some(archive("c-3", 20, 1000)), Point::Newest).unwrap_err().contains("--series c-3"));
     }
 

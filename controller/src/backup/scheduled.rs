@@ -23,7 +23,7 @@ pub struct Job {
     pub settings: BackupSpec,
     /// The text that is saved as `k0s.yaml` in each archive.
     pub configuration: String,
-    /// The configuration file, which is read again because its `spec.registries` can change without a restart.
+    /// The path of the configuration file. The file is read again, because its `spec.registries` can change without a restart.
     pub config_file: Option<PathBuf>,
     /// The directories of manifests (stacks) that k0s itself writes from the configuration.
     pub own_stacks: Vec<&'static str>,
@@ -43,8 +43,8 @@ impl Job {
         Client::of(&self.paths.datastore_socket())
     }
 
-    /// Returns the cluster's identity, which survives restores and key rotations. It is random, unless `+k0s.100` has already
-    /// written to the target under another name.
+    /// Returns the cluster's identity, which survives restores and key rotations. The identity is random. But if the release
+    /// `+k0s.100` has already written to the target, the name that it used is kept.
     pub(super) async fn cluster(&self, datastore: &Client, catalog: &Catalog) -> io::Result<String> {
         loop {
             if let Some(stored) = datastore.get(IDENTITY).await? {
@@ -63,7 +63,7 @@ impl Job {
         Ok(hex::encode(&Sha256::digest(pem.parse_x509().map_err(io::Error::other)?.public_key().raw)[..4]))
     }
 
-    /// Returns a digest that identifies this controller. It differs between controllers that can run at the same time.
+    /// Returns a digest that identifies this controller. Two controllers that can run at the same time never have the same digest.
     pub(super) fn machine(&self) -> String {
         let system = rustix::system::uname();
         let address = HostAddresses::detect().map(|host| host.address.to_string());

@@ -20,7 +20,7 @@ use crate::os::failure_log::FailureLog;
 
 /// The pauses between retries are far shorter than five minutes, which is how long the datastore keeps changes.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(10));
-/// Pause between two listings of a target that belongs to another cluster.
+/// If the target belongs to another cluster, it is checked again after this pause.
 const FOREIGN_EVERY: Duration = Duration::from_secs(600);
 const ADOPTION_EVERY: Duration = Duration::from_secs(1);
 
@@ -36,7 +36,11 @@ impl Job {
         let mut last = None;
         loop {
             let term = Box::pin(self.next_term(last, &in_charge)).await;
-            tracing::info!("writing the series {} to {}", term.link.series, self.settings.target);
+            tracing::info!(
+                "writing a new series of backups ({}) to {}",
+                term.link.series,
+                self.settings.target
+            );
             Box::pin(serve(&term, &in_charge)).await;
             last = Some(term);
         }
@@ -59,8 +63,8 @@ impl Job {
                 }
                 Some(Err(reason)) => {
                     let message = format!("nothing is saved to {}: {reason}", self.settings.target);
-                    let remedy = "to make this cluster the owner of the target as it is now, run `k0s backup adopt`. Otherwise correct \
-                        the target or spec.backup";
+                    let remedy = "if this cluster should take over the target with its current content, run `k0s backup adopt`. \
+                        Otherwise fix the target, or correct spec.backup";
                     refusal.report(Severity::Error, message, remedy);
                     in_charge.note(|condition| condition.report = Default::default());
                     let may_return = reason == Refusal::Replaced;

@@ -29,7 +29,7 @@ use crate::datastore::moves::Moves;
 use crate::pki::authorities;
 
 const SECRET_MODE: u32 = 0o600;
-/// Time for this controller to learn of the newest write and catch up with it. It is longer than a leader election.
+/// Time limit for this controller to find out the newest write and to catch up with it. It is longer than a leader election.
 const CURRENT_WITHIN: Duration = Duration::from_secs(20);
 /// A snapshot ends with the SHA-256 digest of all its preceding bytes.
 const DIGEST_BYTES: u64 = 32;
@@ -122,7 +122,7 @@ fn write_all_but(
     Ok(taken)
 }
 
-/// Writes an archive of the files that change while the cluster runs. Blocks.
+/// Writes an archive without the datastore. It has only the files that can change while the cluster runs. Blocks.
 pub(super) fn write_files(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
     pack(out, paths, configuration, named::IN_FILES, |archive| {
         CHANGING
@@ -151,8 +151,8 @@ fn pack<W: Write>(
     };
     let configuration = after_move(configuration, paths).unwrap_or_else(|| configuration.to_owned());
     let filled = fill(&mut archive).and_then(|()| {
-        // Read the files that the configuration refers to after the snapshot, so that they contain every encryption key that the
-        // snapshot's Secrets need.
+        // Take the snapshot first, and only then read the files that the configuration refers to. In this order, the files contain
+        // every encryption key that the snapshot's Secrets need.
         let named = NamedFiles::on_machine(&configuration, paths);
         let mut small = Vec::from_iter(
             named
@@ -168,8 +168,8 @@ fn pack<W: Write>(
         Ok(named)
     });
     if filled.is_err() {
-        // Close the output first. Dropping the builder writes the archive's end marker, and the reader of a pipe would then take the
-        // archive for complete.
+        // Close the output first. Dropping the builder writes the archive's end marker, so a program that reads the archive from a pipe
+        // would think that it is complete.
         archive.builder.get_mut().get_mut().0 = None;
         return filled;
     }
@@ -215,7 +215,7 @@ impl Read for Digested {
 }
 
 impl Digested {
-    /// Checks the digest. It also reads the end of the stream, where the datastore reports any error that it has found late.
+    /// Checks the digest. It also reads to the end of the stream, because the datastore may report an error there.
     fn check(mut self) -> io::Result<()> {
         if self.snapshot.read(&mut [0])? == 0 && self.hash.finalize()[..] == self.sent {
             return Ok(());

@@ -1,8 +1,8 @@
 //! The directory or bucket with a cluster's backups.
 //!
 //! Invariant: a file appears whole or not at all, and is durable when `put` returns. Requests to a bucket have time limits.
-//! Operations on a directory have no limit: a thread that hangs on a network file system cannot be cancelled, so a retry must
-//! not start a second thread.
+//! Operations on a directory have no time limit. A thread that hangs on a network file system cannot be cancelled, so each retry
+//! after a timeout would leave one more hanging thread.
 
 mod bucket;
 mod credentials;
@@ -59,7 +59,8 @@ async fn write(
 }
 
 impl Target {
-    /// Reads the files that `s3` names, and sends no request. Failed reads from a bucket are retried for up to `patience`.
+    /// Opens the target without sending a request. It only reads the local files that `s3` refers to. Later, failed reads from a
+    /// bucket are retried for up to `patience`.
     pub fn open(location: &Location, s3: &S3Spec, patience: Duration) -> io::Result<Target> {
         match location {
             Location::Directory(path) => Ok(Target::Directory(path.clone())),

@@ -1,5 +1,5 @@
-//! A term is the period in which one process writes one series of backups. This module begins a term, checks its clock, and
-//! uploads its archives.
+//! A term is the period in which one process writes one series of backups. This module begins a term, detects changes of the
+//! clock, and uploads the term's archives.
 //!
 //! Invariant: a series is first recorded in the datastore. Then its link (the empty file that begins it) is uploaded, and only
 //! then its other files.
@@ -38,12 +38,12 @@ pub struct Term<'a> {
     pub begun: Instant,
     /// The revision just before the first change of this series.
     pub after: i64,
-    /// True if the previous writer of the target may be another cluster that still runs. This cluster may then be a copy of it.
+    /// True if the target's previous writer may be another cluster that is still running. This cluster may then be a copy of that cluster.
     pub may_be_copy: bool,
 }
 
 impl<'a> Term<'a> {
-    /// Begins a new series. `last` is the previous term of this process.
+    /// Begins a new series of backups. `last` is this process's previous term, if it had one.
     pub async fn begin(job: &'a Job, last: Option<&Term<'_>>) -> io::Result<Result<Term<'a>, Refusal>> {
         let target = job.target()?;
         let datastore = job.datastore()?;
@@ -53,7 +53,8 @@ impl<'a> Term<'a> {
         let none = Lineage::default();
         let lineage = catalog.clusters.get(&cluster).unwrap_or(&none);
         let machine = job.machine();
-        // The previous attempt to begin a series may have been interrupted after its link had reached the target. Confirm that series now.
+        // The previous attempt to begin a series of backups may have been interrupted after it had uploaded the first file (the link).
+        // Confirm that series now.
         BackupRecord::update(&datastore, |record| {
             lineage.links().any(|link| record.confirm(&link.series, &place))
         })
@@ -134,20 +135,20 @@ impl<'a> Term<'a> {
         self.link.uptime + self.begun.elapsed()
     }
 
-    /// Returns the current time, or `None` if the clock was set, which ends the series.
+    /// Returns the current time, or `None` if somebody has changed the clock. Such a change ends this series of backups.
     pub fn now(&self) -> Option<Timestamp> {
         let now = Timestamp::now();
         (now.duration_since(self.link.time + self.begun.elapsed()).unsigned_abs() <= DRIFT_MAX).then_some(now)
     }
 
-    /// True while this series owns the target, which means that its link is the cluster's newest link there.
+    /// True while this process owns the target. That is the case while the cluster has begun no newer series of backups there.
     pub async fn is_owner(&self, target: &Target) -> io::Result<bool> {
         let mut names = Vec::new();
         target.list(LINKS, |name, _| names.push(name)).await?;
         Ok(self.own_in(&Catalog::of(names.into_iter(), Detail::Outline)).is_some())
     }
 
-    /// Returns all series (the lineage) of the cluster, if this series is the one that owns the target.
+    /// Returns the cluster's lineage (all its series of backups), or `None` if this process no longer owns the target.
     pub fn own_in<'b>(&self, catalog: &'b Catalog) -> Option<&'b Lineage> {
         catalog
             .clusters
@@ -176,7 +177,10 @@ impl<'a> Term<'a> {
         };
         let (content, size, sha256, (time, revision)) = blocking(stage).await?;
         if self.now().is_none() || !self.is_owner(target).await? {
-            return Err(io::Error::other("the clock was changed, or the target has changed its owner"));
+            return Err(io::Error::other(
+                "this machine's clock was changed, or another controller or cluster has taken over the backup \
+                target",
+            ));
         }
         let series = self.link.series.clone();
         let is_encrypted = !self.job.settings.encrypt_to.is_empty();

@@ -163,7 +163,7 @@ fn an_archive_that_is_incomplete_or_damaged_is_named_and_changes_nothing() {
             }),
             "the cluster's data, is missing",
         ),
-        (gzip(without_end), "lacks the end of a tar file"),
+        (gzip(without_end), "the tar end marker is missing"),
         (gzip(&whole[..4 * BLOCK_BYTES]), "ends in the middle of etcd-snapshot.db"),
         (gzip(&[&whole[..], &whole].concat()), "more data follows the end"),
         ([ARCHIVE, b"garbage after the last member"].concat(), "the archive is damaged"),

@@ -23,7 +23,7 @@ const COPY_BYTES: usize = 256 << 10;
 pub enum UnpackError {
     #[error("the archive is damaged or incomplete, or it is not a backup of k0s")]
     Damaged(#[from] io::Error),
-    #[error("the archive contains {path:?}, which is {problem}: it is not a backup of k0s")]
+    #[error("the archive contains {path:?}, which is {problem}, so the archive is not a backup of k0s")]
     Refused { path: PathBuf, problem: &'static str },
     #[error(transparent)]
     File(#[from] FileError),
@@ -67,7 +67,7 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<(), UnpackError> {
     }
     // Read to the end: the tar library stops at the first block of zeros or where the data ends, and gzip's checksum comes last.
     if zeros(io::BufReader::new(archive.into_inner()))? < BLOCK_BYTES {
-        return Err(cut_off("it lacks the end of a tar file, so files may be missing".to_owned()));
+        return Err(cut_off("the tar end marker is missing, so the archive may lack some files".to_owned()));
     }
     Ok(())
 }

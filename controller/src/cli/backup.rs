@@ -76,17 +76,20 @@ impl Backup {
         status::of(&located)?;
         if let Some(witness) = Witness::of(&located) {
             tracing::warn!(
-                "this is a witness: its backup has all objects and keys, but not the configuration and manifests of the controllers; for \
-                 a complete backup, run this command on {}",
+                "this is a witness: its backup has all objects and keys, but not the configuration and manifests of the \
+                 controllers. For a complete backup, run this command on {}",
                 witness.controllers()
             );
         }
         let config = located.config(&Source::Default)?;
-        let configuration =
-            backup::saved_configuration(&config, &HostAddresses::detect()?, &located.paths.data_dir)
-                .context(
-                    "command 'k0s backup' does not support external etcd cluster: back that up with etcdctl",
-                )?;
+        let configuration = backup::saved_configuration(
+            &config,
+            &HostAddresses::detect()?,
+            &located.paths.data_dir,
+        )
+        .context(
+            "command 'k0s backup' does not support external etcd cluster: back up that etcd with etcdctl",
+        )?;
         match super::runtime()?.block_on(backup::check_current(&located.paths)) {
             Err(error @ BackupError::NotCurrent(_)) if self.without_quorum => {
                 tracing::warn!("the backup may lack the newest writes: {error}");
@@ -122,7 +125,7 @@ fn file_name(now: OffsetDateTime) -> String {
     format!("k0s_backup_{}.tar.gz", now.format(&time).expect("a date has all of these parts"))
 }
 
-/// Returns the user who runs k0s through sudo, if that user owns `directory`. The archive then belongs to that user, so that
+/// Returns the user who called k0s through sudo, if that user owns `directory`. The archive is given to that user, so that
 /// k0sctl can read and download it.
 fn owner(directory: &Path) -> Option<Owner> {
     let uid = std::env::var("SUDO_UID").ok()?.parse().ok()?;

@@ -73,8 +73,8 @@ impl Check {
             counts: std::sync::Arc::new(|_| true),
         };
         let screen = Screen::of(std::io::stdout()).filter(|_| self.output.is_none());
-        // Refuse an unknown node only on a terminal: a script gets a failed probe for it. If the API does not answer, the
-        // check reports why.
+        // Refuse an unknown node only on a terminal. In a script, the check reports that node as a failed probe. If the API does
+        // not answer, the check reports why.
         if screen.is_some()
             && !options.nodes.is_empty()
             && let Some(known) = runtime.block_on(check::node_names(&options))

@@ -89,7 +89,8 @@ mod tests {
     use super::super::{Cli, parse, usage};
     use super::*;
 
-    /// Returns what bash offers at the end of `line`. In place of k0s, a function answers as kubectl's `__complete` does.
+    /// Returns the completions that bash offers at the end of `line`. A shell function stands in for k0s, and answers like kubectl's
+    /// `__complete`.
     fn offered(line: &str) -> Vec<String> {
         const PRESS_TAB: &str = r#"
             k0s() {

@@ -59,7 +59,7 @@ pub enum Config {
     },
 }
 
-/// The older `validate config`.
+/// `k0s validate config`, the older form of `k0s config validate`.
 #[derive(Debug, Subcommand)]
 pub enum Validate {
     Config {
@@ -113,7 +113,7 @@ fn own_file(paths: &PathFlags) -> anyhow::Result<PathBuf> {
 }
 
 /// Refuses a configuration with which k0s could not start on any machine. The file may be meant for another machine, so problems
-/// of this machine are only warnings. An etcd that cannot be taken over is still an error, because tools call this command
+/// of this machine are only warnings. One problem is still an error: an etcd that cannot be taken over. Tools call this command
 /// before they stop the old k0s, and they do not show warnings.
 fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
     let warn = |warning: &str| eprintln!("Warning: {warning}");

@@ -180,7 +180,7 @@ impl Controller {
         let overrides = Overrides { storage: self.storage, default_storage, data_dir: &paths.data_dir };
         let loaded = LoadedConfig::load(&source, &overrides, &host)?;
         let Configuration { mut config, datastore, has_old_storage } = follow_moves(loaded, &paths, &warn)?;
-        // A witness relays the API on loopback, and must use `localhost`, which the controllers' certificates include.
+        // A witness relays the API on loopback. It must connect to `localhost`, because the controllers' certificates include that name.
         config.spec.api.only_bind_to_address &= !self.witness;
         self.warn_of_flags(&warn);
         let period =
@@ -251,7 +251,7 @@ impl Controller {
         ];
         for (flag, _) in of_control_plane.iter().filter(|(_, is_given)| self.witness && *is_given) {
             warn(&format!(
-                "{flag} has no effect on a witness, which runs no control plane: give it to the controllers"
+                "{flag} has no effect on a witness, which runs no control plane: set this flag on the controllers"
             ));
         }
     }
@@ -274,7 +274,7 @@ impl Controller {
         Ok(Some(worker))
     }
 
-    /// Refuses `--sole-controller` and `--witness` where the datastore or the other flags contradict them.
+    /// Refuses `--sole-controller` and `--witness` if they conflict with the datastore or with the other flags.
     fn check_role(&self, datastore: &Datastore, token: Option<&TokenSource>) -> anyhow::Result<()> {
         let is_local = matches!(datastore, Datastore::Raft { .. } | Datastore::Sqlite { .. });
         ensure!(

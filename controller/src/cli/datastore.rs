@@ -75,14 +75,14 @@ impl Controller {
     }
 
     /// Deletes the EtcdMember objects of a raft group that the cluster has left. In a cluster that never had members, the kind
-    /// does not exist, which is not an error.
+    /// EtcdMember does not exist, which is not an error.
     async fn remove_member_objects(&self, in_use: &config::Datastore) -> anyhow::Result<()> {
         if in_use.kind() != DatastoreKind::Raft {
             let members = EtcdMember::api(&api_client::admin(&self.paths, &self.spec.api)?);
             let all = Default::default();
             if let Err(error) = api::optional(members.delete_collection(&Default::default(), &all).await) {
                 eprintln!(
-                    "Warning: the EtcdMember objects of the old store remain until `k0s datastore prune`: {error}"
+                    "Warning: the EtcdMember objects of the old datastore remain until you run `k0s datastore prune`: {error}"
                 );
             }
         }

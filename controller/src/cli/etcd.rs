@@ -1,4 +1,5 @@
-//! `k0s etcd`: manages the members of the running controller's datastore. The commands for every storage are in `maintenance`.
+//! `k0s etcd`: manages the members of the running controller's datastore. The commands that work with every storage are in
+//! `maintenance`.
 
 mod maintenance;
 
@@ -182,8 +183,8 @@ impl Etcd {
     }
 }
 
-/// Removes a lost machine from the record of a move to PostgreSQL or MySQL, and returns its name. Such a database has no members,
-/// so only that record can still list a machine that was lost during the move.
+/// Removes a lost machine from the record of a move to PostgreSQL or MySQL, and returns the machine's name. Such a database has
+/// no list of members, so that record is the only place that can still list the machine.
 fn forget(address: &str, located: &Located) -> anyhow::Result<Option<String>> {
     let socket = located.paths.datastore_socket();
     super::runtime()?.block_on(async {
@@ -299,7 +300,7 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
     let machine = if member.id == own {
         "k0s now stops on this machine"
     } else {
-        "if k0s still runs on that machine, it stops"
+        "k0s stops on that machine if it still runs there"
     };
     eprintln!(
         "{machine}, and refuses to start again with its data directory: remove k0s from the machine with `k0s reset`"

@@ -68,7 +68,8 @@ impl Fetch {
     }
 }
 
-/// Refuses to replace the directory of fetched programs if it existed before k0s began to use a shared data directory.
+/// Refuses to replace the directory of fetched programs if k0s has not created it: the data directory may be shared with other
+/// files, and that directory may have existed before k0s began to use it.
 fn check_replaceable(paths: &Paths) -> anyhow::Result<()> {
     let fetched = paths.fetched_dir();
     if let Some(Share::Names { except }) = Purpose::Data.of(&paths.data_dir).marked()

@@ -248,7 +248,7 @@ impl Query<'_> {
             _ => undo.run(|name, verb| drop(print(&format!("{name}: {verb}\n")))),
         }
         undo.left.iter().for_each(|(name, reason)| eprintln!("{name}: {reason}"));
-        ensure!(is_dry || undo.left.is_empty(), "objects that are not as they were: {}", undo.left.len());
+        ensure!(is_dry || undo.left.is_empty(), "objects that could not be put back: {}", undo.left.len());
         Ok(())
     }
 }

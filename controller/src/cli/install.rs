@@ -100,7 +100,7 @@ impl Install {
         check_start(&definition, controller.as_ref(), node)?;
         let paths = controller.as_ref().map(|options| &options.paths).or(node.map(|node| &node.paths));
         let has_control_plane = controller.as_ref().is_some_and(|options| !options.is_witness);
-        // Skip the check of the programs on a witness without pods, because it runs no other program.
+        // Skip the check of the programs on a witness without pods, because such a witness runs no program besides k0s.
         let paths = paths.filter(|_| has_control_plane || node.is_some());
         if let Some(doubt) = paths.and_then(|paths| check::machine::doubts(paths, has_control_plane)) {
             tracing::warn!("the service will not start until this problem is fixed: {doubt}");
@@ -166,7 +166,7 @@ fn check_start(
         .is_some_and(|value| usage::parse_bool(&value) == Ok(true));
     let roles =
         Roles { controller: controller.is_some_and(|options| !options.is_witness), worker: node.is_some() };
-    // Print warnings only on a terminal. Scripts treat any output as a failure, and the service logs them when it starts.
+    // Print warnings only on a terminal. Scripts treat any output as a failure, and the service logs the warnings when it starts.
     let examined = preflight::examine(roles, &paths.data_dir, preflight::Scope::Start);
     if std::io::stderr().is_terminal() || examined.iter().any(preflight::Finding::is_failure) {
         problems.extend(

@@ -35,7 +35,7 @@ pub fn locate(choices: PathChoices) -> anyhow::Result<Located> {
             Instance::Running(running) => running,
             Instance::NotRunning => continue,
             Instance::Hidden { lock } => {
-                // Ignore the lock if --data-dir was given, because that directory may belong to another cluster.
+                // Ignore the lock if --data-dir was given, because the named directory may belong to a different cluster than the lock.
                 hidden = hidden.or(choices.data_dir.is_none().then_some(lock));
                 continue;
             }

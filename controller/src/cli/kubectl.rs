@@ -52,7 +52,7 @@ fn plugin_lacks_kubectl(arguments: &[OsString], path: &OsStr) -> bool {
     arguments.first().is_some_and(is_plugin) && !has("kubectl")
 }
 
-/// Prepares a run of kubectl, or explains why it could not reach the cluster of this machine.
+/// Prepares a run of kubectl, or explains why kubectl would not be able to reach the cluster of this machine.
 pub fn command(located: &Located, arguments: &[impl AsRef<OsStr>]) -> anyhow::Result<Command> {
     let arguments: Vec<OsString> = arguments.iter().map(OsString::from).collect();
     let has_own = arguments.iter().take_while(|a| *a != "--").any(|a| is_flag(a, "--kubeconfig"));

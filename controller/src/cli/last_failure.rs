@@ -19,7 +19,7 @@ fn file(paths: &Paths) -> PathBuf {
 /// Runs a controller or a worker, and saves its error in a file. Nothing is written on a machine where k0s has never run, or
 /// while another k0s uses the data directory. A failure to write is ignored, because the error is printed anyway.
 pub fn remember(choices: PathChoices, run: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    // Test the lock first, because this process keeps its own lock until it exits.
+    // Test the lock before the run, because afterwards this process holds the lock itself until it exits.
     let paths = Paths::resolve(choices, super::is_root()).ok().filter(|paths| !is_locked(&paths.data_dir));
     let Some(paths) = paths else { return run() };
     fs::remove_file(file(&paths)).ok();

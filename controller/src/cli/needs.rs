@@ -41,9 +41,9 @@ enum Need {
 /// What a command does on a witness, if the witness meets the command's [`Need`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnWitness {
-    /// The command works, because it concerns only this machine, reaches the cluster through the datastore or the relayed API, or
-    /// asks the cluster for the role of each machine. Output that is meant for other machines takes the API's address from
-    /// `witness::api_for_others`.
+    /// The command works on a witness for one of these reasons: it concerns only this machine, it reaches the cluster through the
+    /// datastore or the relayed API, or it asks the cluster for the role of each machine. Output that is meant for other machines
+    /// takes the API's address from `witness::api_for_others`.
     Works,
     /// The command is refused unless a flag or the witness's configuration names a backup target that this machine can reach.
     NeedsTarget,
@@ -144,7 +144,7 @@ const NEEDS: &[(Need, OnWitness, &[&str])] = &[
 
 const ON_WORKER: &str = "this machine is a worker: run this command on a controller";
 
-/// The need of the command that was typed, and the directories in which it looks for k0s.
+/// What the typed command requires of the machine, and the directories in which it looks for k0s.
 pub struct Requirement {
     need: Need,
     choices: PathChoices,
@@ -201,8 +201,9 @@ impl Requirement {
         Requirement { need: Need::Nothing, choices: PathChoices::default() }
     }
 
-    /// Adds the cause to the error of a command whose need is not met. If the error is only a symptom of that cause, such as a
-    /// missing file or a refused connection, it is replaced. Other errors are kept, because they may be about the user's input.
+    /// If the machine does not meet the command's requirements, adds that cause to the command's error. An error that is only a
+    /// symptom of the cause, such as a missing file or a refused connection, is replaced. Other errors are kept, because they may be
+    /// about the user's input.
     pub fn explain(self, error: anyhow::Error) -> anyhow::Error {
         if self.need == Need::Nothing {
             return error;

@@ -35,20 +35,23 @@ impl Process {
         if owner != peer.uid() {
             bail!("{} belongs to uid {owner}, but uid {} answers on it", socket.display(), peer.uid());
         }
-        let handle = pidfd_open(pid, PidfdFlags::empty()).context("cannot watch the running k0s")?;
+        let handle =
+            pidfd_open(pid, PidfdFlags::empty()).context("cannot watch the process of the running k0s")?;
         // Request `/components`, because `/status` would call the Kubernetes API, which may hang.
         client::ask(stream, socket, "/components?maxCount=0").await?;
         Ok(Some(Process { pid, handle }))
     }
 
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        pidfd_send_signal(&self.handle, signal).context("cannot signal the running k0s")
+        pidfd_send_signal(&self.handle, signal).context("cannot send a signal to the running k0s process")
     }
 
     /// Blocks for at most `limit`, and returns true if the process has ended.
     pub fn ends_within(&self, limit: Duration) -> anyhow::Result<bool> {
         let mut ends = [PollFd::new(&self.handle, PollFlags::IN)];
-        Ok(poll(&mut ends, Some(&Timespec::try_from(limit)?)).context("cannot wait for the running k0s")? > 0)
+        Ok(poll(&mut ends, Some(&Timespec::try_from(limit)?))
+            .context("cannot wait for the running k0s to exit")?
+            > 0)
     }
 }
 

@@ -67,7 +67,7 @@ fn restart_service(service: Service, paths: &Paths) -> anyhow::Result<()> {
 }
 
 fn restart_process(process: &Process, running: &Status, paths: &Paths) -> anyhow::Result<()> {
-    // A k0s that can restart itself has announced that in a file. Any other k0s would just exit at the signal.
+    // A k0s that can restart itself has announced that in a file. Any other k0s would just exit when it gets the restart signal.
     ensure!(
         guard::announced(paths).is_some(),
         "this k0s cannot restart itself, because it has read its configuration or token from standard input, or is an \

@@ -182,7 +182,7 @@ fn advise_on_backups(configuration: &[u8]) {
     let documents = document::parse_all(configuration).unwrap_or_default();
     if documents.first().is_some_and(|root| root.pointer("/spec/backup").is_some()) {
         eprintln!(
-            "unless this restore is only a test, run `k0s backup adopt` after the start, so that the cluster continues its \
+            "unless this restore is only a test, run `k0s backup adopt` after you start k0s, so that the cluster continues its \
              scheduled backups"
         );
     }

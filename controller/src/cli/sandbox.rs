@@ -38,7 +38,7 @@ pub struct Sandbox {
     /// Serve a copy of this backup archive, or of the directory or s3://bucket/prefix of scheduled backups
     #[arg(long, value_name = "FILE|TARGET")]
     from: Option<PathBuf>,
-    /// Run kube-controller-manager and kube-scheduler on the copy, too. They evict its pods after some minutes, because no node answers
+    /// Run kube-controller-manager and kube-scheduler on the copy, too. They evict the copy's pods after some minutes, because no node answers
     #[arg(long)]
     controllers: bool,
     #[command(flatten)]

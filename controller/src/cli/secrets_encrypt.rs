@@ -71,7 +71,7 @@ async fn change(store: &KeyringStore, command: Command) -> anyhow::Result<()> {
     }
     ensure!(
         store.replace(revision, &keyring).await?,
-        "the keys were changed at the same moment: repeat the command"
+        "another process changed the keys at the same moment: repeat the command"
     );
     Ok(())
 }

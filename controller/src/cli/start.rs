@@ -53,7 +53,7 @@ fn start(service: Service, verb: &str) -> anyhow::Result<()> {
         let is_witness =
             service.arguments().is_ok_and(|arguments| super::usage::is_on(&arguments, "--witness"));
         if service.role == Role::Controller && !is_witness {
-            steps.push(("k0s check", "Wait for the start, and test the cluster"));
+            steps.push(("k0s check", "Wait until k0s has started, and test the cluster"));
         }
         page.next_steps(&steps);
     });

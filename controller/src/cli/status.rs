@@ -97,7 +97,7 @@ fn operations(located: &Located) -> anyhow::Result<Vec<InFlight>> {
     Ok(super::runtime()?.block_on(surveyor.read(OPERATIONS_READ_WITHIN)).running)
 }
 
-/// Status of the k0s that was located.
+/// Returns the status of the k0s that `located` describes.
 pub fn of(located: &Located) -> anyhow::Result<status::Status> {
     Ok(extended(located)?.status)
 }

@@ -65,7 +65,8 @@ impl Sysinfo {
 }
 
 /// Checks the routes, the firewall and containerd's programs. It uses the configuration of the running controller, or else the
-/// default file. A worker that has joined has no configuration, so there `k0s status` compares the routes with the cluster's ranges.
+/// default file. A worker that has joined has no configuration. On such a worker, it is `k0s status` that compares the routes with
+/// the cluster's address ranges.
 fn of_surroundings(roles: Roles, data_dir: PathBuf) -> Vec<Finding> {
     const BGP_PORT: u16 = 179;
     let located =

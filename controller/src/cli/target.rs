@@ -57,7 +57,7 @@ pub struct ChoiceFlags {
     /// Archive to start from, as `k0s backup list` names it [default: the newest suitable archive]
     #[arg(long, value_name = "NAME")]
     archive: Option<String>,
-    /// Series of backups to use, if several copies of the cluster have written to the target
+    /// Series (one run of backups by one controller) to use, if several copies of the cluster have written to the target
     #[arg(long, value_name = "NAME")]
     series: Option<String>,
 }

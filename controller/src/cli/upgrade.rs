@@ -64,7 +64,7 @@ pub struct Upgrade {
     /// Upgrade even if these checks fail
     #[arg(long, value_name = "CHECK,…", value_delimiter = ',')]
     ignore: Vec<Kind>,
-    /// Upgrade this controller even if another controller is being upgraded. The datastore may lose its quorum meanwhile
+    /// Upgrade this controller even if another controller is being upgraded. The datastore may lose its quorum while both restart
     #[arg(long)]
     force: bool,
     /// Roll back to the k0s binary from before the last upgrade
@@ -177,7 +177,7 @@ impl Upgrade {
         by_hand.carry_out(begin_trial).await??;
         let Some(running) = running else {
             eprintln!(
-                "k0s is not running: its next start tries {version}, and installs it when it is healthy"
+                "k0s is not running: at its next start, k0s tries {version}, and installs that release if it is healthy"
             );
             if located.role() == Some(Role::Controller) {
                 eprintln!(
@@ -266,7 +266,7 @@ async fn roll_back(located: &Located, installed: &Installed, running: Option<Sta
         }
         restart(paths, running).await
     };
-    // A rollback while the new release is on trial only cancels the running upgrade, so it does not count as a new operation.
+    // While the new release is still being tested (on trial), a rollback only cancels the running upgrade. It is not a new operation.
     if UpgradeRecord::is_on_trial(paths) {
         return roll_back.await;
     }
@@ -285,7 +285,7 @@ fn by_hand<'a>(located: &'a Located, running: Option<&Status>, change: Change) -
 
 /// Waits for the end of the trial (the test period of the new release) with this ID, and fails unless the trial passes.
 async fn wait_for_trial(paths: &Paths, id: &str, within: Duration) -> anyhow::Result<()> {
-    let _bar = progress::waiting("waiting for the end of the trial");
+    let _bar = progress::waiting("waiting for the end of the new release's trial (test period)");
     let deadline = Instant::now() + within + 2 * RESTART_WITHIN;
     while Instant::now() < deadline {
         sleep(LOOK_EVERY).await;
@@ -300,11 +300,12 @@ async fn wait_for_trial(paths: &Paths, id: &str, within: Duration) -> anyhow::Re
         }
     }
     bail!(
-        "the trial has not ended: see `k0s status`. If k0s is stopped, the trial continues at its next start"
+        "the trial of the new release has not ended: see `k0s status`. If k0s is stopped, the trial continues at its next start"
     )
 }
 
-/// Waits for the components' second restart, which happens once all controllers have the new minor release.
+/// Waits until the components stop emulating the old minor release of Kubernetes. They restart for that once all controllers
+/// have the new minor release.
 async fn wait_for_end_of_emulation(prober: &Prober) {
     prober.await_end_of_emulation(RESTART_WITHIN).await;
     let end = Instant::now() + RESTART_WITHIN;
@@ -331,7 +332,7 @@ async fn wanted(source: &str, sha256: Option<&String>, hint: &'static str) -> an
 /// Restarts k0s if it is running, and waits until it answers again. It tells the user that k0s may not be ready yet.
 async fn restart(paths: &Paths, running: Option<Status>) -> anyhow::Result<()> {
     let Some(running) = running else {
-        eprintln!("k0s is not running: its next start uses that binary");
+        eprintln!("k0s is not running: its next start uses the installed binary");
         return Ok(());
     };
     fault::step("restart k0s")?;

@@ -97,7 +97,7 @@ pub struct NodeFlags {
     /// Has no effect, as in upstream
     #[arg(long = "cidr-range", hide = true)]
     _cidr_range: Option<String>,
-    /// Has no effect: it is the address of upstream's profiler
+    /// Has no effect. In upstream k0s, it sets the address of the profiler
     #[arg(long = "debugListenOn", hide = true)]
     _debug_listen_on: Option<String>,
 }
@@ -122,7 +122,7 @@ impl Worker {
         super::long_running(run::worker::until_signal(&options))
     }
 
-    /// Reads everything that determines the start, except for the join token: a service may be installed before its token exists.
+    /// Reads all settings that the worker starts with, except for the join token: a service may be installed before its token exists.
     pub(super) fn options(self, started: Instant) -> anyhow::Result<WorkerOptions> {
         ensure!(super::is_root(), "this command must be run as root");
         self.node.identity.check_addresses()?;

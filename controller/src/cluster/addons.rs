@@ -30,7 +30,7 @@ pub const METRICS_SERVER: &str = "metricserver";
 /// Names of the stacks of Calico and of its CRDs. With another provider, the user may install Calico under these names.
 pub const CALICO: &str = "calico";
 pub const CALICO_DEFINITIONS: &str = "calico_init";
-/// Names of the stacks that [`all`] returns whatever the network provider is.
+/// Names of the stacks that [`all`] returns with every network provider.
 pub const STACKS: [&str; 5] = ["coredns", "konnectivity", "kubeproxy", KUBE_ROUTER, METRICS_SERVER];
 
 /// Everything that the addons depend on.

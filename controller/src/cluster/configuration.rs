@@ -67,7 +67,7 @@ pub struct Facts {
 #[derive(Debug)]
 pub enum Step {
     Publish(Content, Box<LoadedConfig>),
-    /// Publishes the state of the object as it was first read. Afterwards, only a valid object changes that state.
+    /// Publishes the state that the ClusterConfig object had when it was first read. Afterwards, only a valid object changes that state.
     Settle(ObjectState),
     Report(Result<(), String>, Content, ObjectReference),
     ReportRefusal(String, ObjectReference),
@@ -201,8 +201,8 @@ fn load(facts: &Facts, mut object: Value, left_out: &mut Vec<String>) -> Result<
     if let Some(installed) = facts.replaced {
         match object.pointer_mut(PROVIDER) {
             Some(field) if installed == Provider::KubeRouter => *field = installed.as_str().into(),
-            // Calico cannot be kept in this way: its settings may have been removed from the object too, and their defaults may
-            // describe a different network.
+            // An installed Calico cannot be kept by skipping the changed provider. Calico's settings may have been removed from the
+            // object too, and their defaults may describe a different network.
             _ => return Err(refusal(installed, &facts.provider)),
         }
         left_out.push(refusal(installed, &facts.provider));

@@ -1,4 +1,5 @@
-//! The values that the controller's parts share: its settings, its client, and the results that one part hands to another.
+//! The values that the controller's parts (reconcilers) share: its settings, its client, and the results that one part hands to
+//! another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -42,13 +43,13 @@ pub struct Controller {
     pub refusal: watch::Sender<Option<String>>,
 }
 
-/// The context shared by the parts that run under one lease. It is recreated whenever this controller acquires that lease,
-/// because another controller may have acted in the meantime.
+/// The context shared by the parts (reconcilers) that run under one lease. It is recreated whenever this controller acquires that
+/// lease, because another controller may have acted while this one did not hold the lease.
 #[derive(Clone)]
 pub struct Context {
     controller: Arc<Controller>,
     pub client: Client,
-    /// The CRDs that parts have asked for, by name. Like `served`, this is shared by the contexts of all leases.
+    /// The CRDs that the parts (reconcilers) have requested, by name. Like `served`, this is shared by the contexts of all leases.
     pub definitions: watch::Sender<BTreeMap<String, fn() -> CustomResourceDefinition>>,
     pub served: watch::Sender<BTreeSet<String>>,
     pub backlog: Arc<Backlog>,
@@ -71,7 +72,8 @@ impl Controller {
         self.in_use.borrow().is_raft().then(|| self.members.clone())
     }
 
-    /// This controller's entry in the list of controllers. A controller that cannot have peers has no lease, and is not listed.
+    /// Returns this controller's entry for the list of controllers. A controller that cannot have peers has no lease, so the cluster's
+    /// list lacks it.
     pub fn listed(&self) -> controller_list::Controller {
         controller_list::Controller {
             node: self.settings.node_name.clone(),

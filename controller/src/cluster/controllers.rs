@@ -1,4 +1,4 @@
-//! The parts that represent the controllers in the API: their leases, members, endpoints and metrics.
+//! The parts (reconcilers) that represent the controllers in the API: their leases, members, endpoints and metrics.
 
 pub(crate) mod agreement;
 pub(crate) mod endpoints;

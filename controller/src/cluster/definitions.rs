@@ -1,4 +1,5 @@
-//! Creates the CRDs of k0s's own resources that other parts ask for, and notifies those parts once the kinds are served.
+//! Creates the CRDs of k0s's own resources when other parts (reconcilers) request them, and notifies those parts once the API
+//! serves the kinds.
 //!
 //! The CRDs belong to no stack, because pruning a CRD would delete its objects. An existing CRD, such as one from upstream k0s,
 //! is left unchanged, except that missing fields are added to the CRD of Chart.

@@ -38,8 +38,9 @@ pub(crate) enum ObjectState {
 
 impl Desired {
     /// Returns the configuration for the objects that k0s maintains in the API, or `None` if they must stay unchanged for now.
-    /// There are two reasons for `None`. This controller's `k0s.yaml` may differ from the configuration that the objects were
-    /// created with. And before the controllers are counted, every start would change the objects for a moment.
+    /// There are two reasons for `None`. First, this controller's `k0s.yaml` may differ from the configuration that the objects were
+    /// created with. Second, the controllers may not be counted yet, and without the count every start of k0s would briefly change
+    /// the objects.
     ///
     /// With several controllers and no external load balancer, node-local load balancing is enabled: kube-proxy and the
     /// konnectivity agents accept only one address, but must reach every controller.

@@ -76,7 +76,7 @@ pub enum Step {
     Declare(Box<Declaration>),
     Delete(String),
     Operate(Box<Operation>),
-    /// Writes the conditions to this version of the Chart object. The last field is a fault that was found while Helm is waiting.
+    /// Writes the conditions to this version of the Chart object. The last field describes a faulty workload that Helm is waiting for.
     Tell(Box<Chart>, Vec<Condition>, Option<String>),
 }
 
@@ -194,7 +194,8 @@ impl Part for Charts {
             });
             let wait = blocker.map(|(_, blocker)| format!("waits for {blocker}, which has a lower order"));
             tell(chart, last, wait.as_deref(), &now, decision);
-            // A change of the settings (a new edition) cancels the running operation, which may be waiting for something that they fix.
+            // A change of the settings (a new edition) cancels the running operation, because the new settings may fix the problem that
+            // the operation is stuck on.
             let edition = attempts::edition(chart);
             if !chart.needs_work() {
                 continue;
@@ -277,7 +278,7 @@ fn tell(
     if let Some(fault) = &fault {
         decision.problem(subject.clone(), fault);
     }
-    // Do not update the status while an operation begins, because its conditional write of the object would then fail.
+    // Do not update the status while an operation begins. The operation writes the object only if it is unchanged, and would fail.
     let is_beginning =
         conditions[0].reason == "Deploying" && !chart.annotations().contains_key(chart::DEPLOYED);
     if conditions != chart.status.conditions && !chart.is_deleted() && !is_beginning {
@@ -295,8 +296,8 @@ fn compare(helm: &Helm, others: &OtherFiles, decision: &mut Decision<Step>) {
             leadership::NAMESPACE
         );
         let message = format!(
-            "the k0s.yaml files of the controllers differ: the controllers with the leases {leases} have other charts than \
-             this one, and a chart stays installed while any of these files lists it"
+            "the k0s.yaml files of the controllers differ: the controllers with the leases {leases} list different charts than this \
+             controller. A chart stays installed while any of these files lists it"
         );
         decision.problem(Subject::warning("spec.extensions.helm").remedy(remedy), message);
     }

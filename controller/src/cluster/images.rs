@@ -1,4 +1,4 @@
-//! The parts that choose the system images and tell the nodes where to get images.
+//! The parts (reconcilers) that choose the system images and tell the nodes where to get images.
 
 pub(crate) mod pulls;
 pub(crate) mod registries;

@@ -21,12 +21,12 @@ use crate::kubernetes::reconcile::{Memory, api};
 pub const LEADER: &str = "k0s-endpoint-reconciler";
 /// Name of the lease for backups. Only controllers whose `k0s.yaml` has `spec.backup` try to acquire it.
 pub const BACKUP: &str = "k0s-backup";
-/// Prefix of the name of the lease whose holder writes the configuration of workers. The minor release follows the prefix.
+/// Name prefix of the lease whose holder writes the configuration of workers. The minor release of Kubernetes follows the prefix.
 pub const WORKER_CONFIG: &str = "k0s-worker-config-1.";
 /// Annotation of a lease whose controller has seen another controller running.
 pub const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
 
-/// Annotation with the key that identifies the controller which holds, or last held, the lease. [`lease`] computes the key.
+/// Annotation with the key of the controller that holds, or last held, the lease. [`lease`] computes that key.
 pub const KEY: &str = "k0s.k0sproject.io/controller";
 
 /// Returns a valid lease name for `identity`, which may contain characters that are not allowed in object names. If `identity`
@@ -50,8 +50,8 @@ pub fn key(lease: &Lease) -> String {
     lease.annotations().get(KEY).cloned().unwrap_or_else(|| lease.name_any())
 }
 
-/// Returns the name of the lease of the controller with the key `own`. A new lease is named after the host, as in upstream k0s,
-/// unless another controller with the same host name uses that name.
+/// Returns the lease name for the controller whose key is `own`. A new lease is named after the host, as in upstream k0s, unless
+/// another controller with the same host name uses that name.
 pub fn name(all: &[Lease], own: &str, host: &str) -> String {
     let plain = lease(host);
     let is_taken = |other: &Lease| {

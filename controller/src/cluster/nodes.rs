@@ -1,4 +1,4 @@
-//! The parts that admit, configure, label and watch nodes.
+//! The parts (reconcilers) that admit, configure, label and watch nodes.
 
 pub(crate) mod addresses;
 pub(crate) mod approvals;

@@ -1,5 +1,5 @@
-//! Runs a table of parts. Each group of parts runs either on every controller or on the holder of a lease. The table is in
-//! `run::parts`.
+//! Runs a table of parts (reconcilers). Each group of parts runs either on every controller or on the holder of a lease. The table
+//! is in `run::parts`.
 
 use std::convert::Infallible;
 use std::future::pending;

@@ -67,8 +67,8 @@ impl Part for Stacks {
     fn decide(Facts { mut stacks, ledger_version }: Facts, decision: &mut Decision<(String, Stack)>) {
         stacks.sort_by_key(|((_, stack), _)| stack.number);
         for ((name, stack), has_leftovers) in stacks {
-            // Prune again after each change of the ledger. The inventory may have found more objects, or an object that a stack
-            // needed may now be free to delete.
+            // Prune again after each change of the ledger (the list of each stack's objects). The listing of the cluster may have found
+            // more objects, or a stack may no longer need an object that had to be kept.
             if stack.content.is_some() || has_leftovers && stack.pruned != Some(ledger_version) {
                 let number = stack.number;
                 decision
@@ -107,7 +107,7 @@ impl Stacks {
         if let Some(mark) = Unconfirmed::in_directory(&self.directory.join(name)) {
             let mut differences = Vec::new();
             if stack.edition != Edition::BuiltIn && !self.own.contains(&name) {
-                // While this waits, the inventory reports the reason for the delay.
+                // During this wait, the part `inventory`, which lists the cluster's objects, reports the reason for the delay.
                 self.backlog.has_inventory.subscribe().wait_for(|has| *has).await.ok();
                 differences = self.backlog.applier.differences(name, &content.manifests).await?;
             }

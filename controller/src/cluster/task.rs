@@ -1,6 +1,6 @@
-//! The task that runs all parts of a controller, and the handle through which the node directs it.
+//! The task that runs all parts (reconcilers) of a controller, and the handle through which `run` directs that task.
 //!
-//! The parts restart with a new client whenever the node announces new credentials. Called by `run`.
+//! The parts restart with a new client whenever `run` announces new credentials.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::kubernetes::reconcile::{self, Memory};
 const COUNT_WITHIN: Duration = Duration::from_secs(3);
 const RELEASE_WITHIN: Duration = Duration::from_secs(2);
 
-/// The state that the running node shares with the parts. [`Controller`] describes the fields.
+/// The state that the running controller shares with its parts (reconcilers). [`Controller`] describes the fields.
 pub struct Shared {
     pub activity: Activity,
     pub elections: Elections,
@@ -34,7 +34,7 @@ pub struct Shared {
     pub members: Members,
 }
 
-/// Connects the node with the task.
+/// The handle through which `run` directs the task.
 #[derive(Debug)]
 pub struct Handle {
     credentials: watch::Sender<u32>,
@@ -59,7 +59,7 @@ impl Handle {
         self.desired.borrow_and_update().clone()
     }
 
-    /// Waits until the desired state changes, so that the components must be planned again. Cancel safe.
+    /// Waits until the desired state changes, so that the components' arguments must be computed again. Cancel safe.
     pub async fn changed(&mut self) -> Desired {
         if self.desired.changed().await.is_err() {
             return pending().await;

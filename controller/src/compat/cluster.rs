@@ -131,7 +131,7 @@ impl Handle {
         Desired::of(self.0.first().await)
     }
 
-    /// Waits until the desired state changes, so that the components must be planned again. Cancel safe.
+    /// Waits until the desired state changes, so that the components' arguments must be computed again. Cancel safe.
     pub async fn changed(&mut self) -> Desired {
         Desired::of(self.0.changed().await)
     }

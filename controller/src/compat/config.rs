@@ -1,8 +1,8 @@
 //! Released items of `controller::config`.
 //!
-//! Invariant: a configuration loses nothing when it is converted to [`ClusterConfig`] and back. The fields of `spec` that the
-//! frozen types lack are kept in an annotation, as Kubernetes does for fields that an older version of a type lacks. Only the
-//! conversion writes that annotation, and it discards any value that came from a file.
+//! Invariant: a configuration loses nothing when it is converted to [`ClusterConfig`] and back. The released (frozen) types lack
+//! the newer fields of `spec`. These fields are kept in an annotation, as Kubernetes does for fields that an older version of a
+//! type lacks. Only the conversion writes that annotation, and it discards any value that came from a file.
 
 #[cfg(test)]
 mod tests;

@@ -21,7 +21,7 @@ pub fn external_endpoint<'a>(
     config.spec.api.external_address.as_ref().filter(|_| is_reconciled)
 }
 
-/// Finds the arguments of the plan that a component would refuse.
+/// Finds the arguments in `plan` (the components' command lines) that a component would refuse.
 pub fn arguments(config: &ClusterConfig, plan: &Plan) -> Findings {
     check::of_arguments(&config.to_living(), plan)
 }

@@ -70,7 +70,7 @@ fn a_backup_target_has_its_lineage_and_is_restored_at_each_point() {
     assert_eq!(Vec::from_iter(counts), [[1, 1, 4], [0, 2, 3], [1, 1, 1]]);
     assert_eq!(catalog.pins, BTreeSet::from([lineage.series[2].archives[0].file.name.clone()]));
 
-    // The manifest was added after the ConfigMap b and before c. The cluster was then restored to the time of b.
+    // The manifest was added after the ConfigMap `b` and before the ConfigMap `c`. The cluster was then restored to the time of `b`.
     for (point, config_maps, has_manifest) in [
         (Point::Revision(317), "a", false),
         (Point::Revision(375), "ab", false),
@@ -153,7 +153,8 @@ async fn the_record_and_the_reports_of_a_move_are_read_at_each_step() {
     let fixture = Fixture::unpack(RECORDS);
     let machine = Machine::with_keys();
     let running = machine.start(&machine.sqlite()).await.unwrap();
-    // The move came after the rotation, so the target in its record is encrypted with the rotated `sa.key`.
+    // The datastore was moved after the key rotation, so the new storage's settings in the move's record are encrypted with the new
+    // `sa.key`.
     fs::copy(fixture.path("rotation/pki-done/sa.key"), machine.paths.pki("sa.key")).unwrap();
     let board = Board::of(client::channel(running.socket.clone()));
     let mut states = Vec::new();

@@ -1,6 +1,7 @@
 //! `spec.api`: the addresses, names and arguments of kube-apiserver.
 //!
-//! Read by the plan (arguments of kube-apiserver), by the certificates (names) and by the kubeconfigs (URLs).
+//! The module `plan` takes kube-apiserver's arguments from this section, the certificates take their names, and the kubeconfigs
+//! take their URLs.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -7,7 +7,7 @@ use super::patches::Patch;
 use super::problem::{FieldPath, Report, quoted};
 
 choice! {
-    /// Cannot be changed once the cluster has one.
+    /// The provider of the pod network. It cannot be changed once the cluster has a provider.
     pub enum Provider {
         KubeRouter = "kuberouter",
         Calico = "calico",
@@ -48,7 +48,7 @@ choice! {
         Enabled = "Enabled",
         Allowed = "Allowed",
         Disabled = "Disabled",
-        /// An empty `hairpin`. The deprecated `hairpinMode` then decides, and it has no effect with the other values.
+        /// An empty `hairpin`. Only with this value does the deprecated `hairpinMode` have an effect.
         Legacy = "",
     }
 }

@@ -24,11 +24,11 @@ const SET: &str = "set";
 enum Effect {
     /// The cluster does not work properly unless the values are equal.
     Fixed,
-    /// It forbids or records something, so a controller without it is weaker.
+    /// The setting forbids or records something, so a controller without the setting is less secure.
     Guard,
-    /// It lets users log in, so their logins fail on a controller without it.
+    /// The setting adds a login method. Users of that method cannot log in on a controller without the setting.
     Login,
-    /// It allows more, so a controller with it is weaker.
+    /// The setting allows more, so a controller with the setting is less secure.
     Opening,
 }
 
@@ -198,8 +198,8 @@ impl Difference<'_> {
         }
     }
 
-    /// True if a controller with the value `here` must not join. A joining controller may add or change a security setting or a login
-    /// method, because tools such as Cluster API change a setting by replacing the controllers.
+    /// True if the joining controller, which has the value `here`, must be refused. A joining controller may add or change a security
+    /// setting or a login method, because tools such as Cluster API change a setting by replacing the controllers.
     pub fn prevents_join(&self) -> bool {
         self.effect == Effect::Fixed
             || self.weaker() == Some(Side::Here)

@@ -33,7 +33,7 @@ impl Field for GoDuration {
         Value::from(self.to_string())
     }
 
-    // `is_zero` stays false: Go never omits a duration, because it is a struct there.
+    // `is_zero` stays false, because a duration is a struct in Go, and Go never omits a struct.
 }
 
 /// A duration that older files give as a whole number of nanoseconds.

@@ -65,7 +65,7 @@ section! {
 }
 
 impl Helm {
-    /// Reports only warnings, because a wrong chart fails on its own and must not keep the API server from starting.
+    /// Reports only warnings, because a wrong chart affects only itself, and must not keep the API server from starting.
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         for (index, chart) in self.charts.iter().enumerate() {
             let mut warn = |field: &str, problem: &str| {

@@ -97,7 +97,8 @@ impl Images {
         format!("{}:{}", self.name(image), image.version)
     }
 
-    /// Warns about a kube-proxy tag outside of Kubernetes' version skew. `config create` of old releases wrote such a fixed tag.
+    /// Warns about a kube-proxy tag that Kubernetes' version skew policy does not allow. In old releases, `config create` wrote a
+    /// fixed tag into the file.
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         const OLDER_MAX: u32 = 3;
         let minor = |tag: &str| tag.strip_prefix("v1.")?.split('.').next()?.parse::<u32>().ok();

@@ -91,7 +91,7 @@ impl Registry {
         if self.host == ANY && *self != only_mirrors {
             report.forbidden(
                 at,
-                "the host `*` takes only mirrors: give a mirror's CA and login in an entry for its host",
+                "the host `*` takes only mirrors: put a mirror's CA and login into a separate entry for the mirror's host",
             );
         } else if self.host != ANY && !is_host(&self.host) {
             let shown = self.host.rsplit('@').next().unwrap_or_default();
@@ -101,7 +101,8 @@ impl Registry {
             let has_scheme = ["https://", "http://"].iter().any(|scheme| mirror.starts_with(scheme));
             let is_plain = mirror.chars().all(|c| c.is_ascii_graphic() && !"?#%".contains(c));
             if !(has_scheme && is_plain && is_host(host_of(mirror))) {
-                report.invalid(&at.child("mirrors").index(n), quoted(&hidden_in(mirror)), "must be a URL such as https://mirror.example.com:5000; its login belongs in an entry for its host");
+                report.invalid(&at.child("mirrors").index(n), quoted(&hidden_in(mirror)), "must be a URL such as \
+                    https://mirror.example.com:5000. Put the mirror's login into a separate entry for the mirror's host");
             } else if self.mirrors[..n].contains(mirror) {
                 report.duplicate(&at.child("mirrors").index(n), mirror);
             }
@@ -110,7 +111,7 @@ impl Registry {
             report.invalid(
                 &at.child("ca"),
                 HIDDEN,
-                "must be the PEM text of a certificate; caFile takes a path",
+                "must be the PEM text of a certificate: to give a path, use caFile",
             );
         }
         for (field, file) in [("caFile", &self.ca_file), ("loginFile", &self.login_file)] {

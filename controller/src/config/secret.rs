@@ -19,7 +19,7 @@ use super::problem::{FieldPath, Report};
 /// Replaces a secret in a message.
 pub const HIDDEN: &str = "<hidden>";
 const FORMAT: &str = "password";
-/// A flag, a variable or a URL parameter has a secret value if its name ends with one of these strings.
+/// The value of a flag, a variable or a URL parameter is secret if its name ends with one of these strings.
 const SECRET_NAMES: [&str; 8] =
     ["authorization", "password", "passwords", "secret", "secret-key", "secret_key", "secretkey", "token"];
 /// The endings of the parameters that authorize a signed URL.
@@ -168,7 +168,7 @@ impl Secret {
     }
 }
 
-/// For `#[serde(with)]` in stored records that are as well protected as the configuration. `Secret` itself cannot be serialized.
+/// For `#[serde(with)]` in stored records that are protected as strictly as the configuration. `Secret` itself cannot be serialized.
 pub mod stored {
     use serde::{Deserialize, Deserializer, Serializer};
 

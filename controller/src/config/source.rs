@@ -29,7 +29,7 @@ impl Source {
         }
     }
 
-    /// Returns the source of a k0s that was started with the configuration at `path`, which is a result of [`Source::path`].
+    /// Returns the configuration source of a k0s that was started with the configuration at `path`. `path` comes from [`Source::path`].
     pub(crate) fn of_started(path: &Path) -> Self {
         Self::from_flag(Some(path).filter(|path| *path != Path::new(DEFAULT_FILE)))
     }

@@ -65,7 +65,7 @@ section! {
         /// If this list is empty, multicast is used.
         unicast_peers "unicastPeers": Vec<String> = Vec::new(),
         unicast_source_ip "unicastSourceIP": String = String::new(),
-        /// Has no effect: a virtual address is never chosen as a source.
+        /// Has no effect: a virtual address is never chosen as the source address of a connection.
         address_label "addressLabel" (zero_is_default): AddressLabel = AddressLabel(10_000),
     }
 }
@@ -157,7 +157,7 @@ impl ControlPlaneLoadBalancing {
             let at = &router.field;
             let is_ipv6 = router.is_ipv6();
             if router.addresses.iter().any(|address| address.address() == own) {
-                let detail = "is spec.api.address, which must stay with this machine: name the virtual address in spec.api.externalAddress";
+                let detail = "is spec.api.address, which must stay with this machine: put the virtual address into spec.api.externalAddress";
                 report.invalid(&at.child("virtualIPs"), quoted(&own.to_string()), detail);
             }
             if router.addresses.len() > ADDRESSES_MAX {

@@ -110,7 +110,7 @@ impl Client {
         self.replace_if(key, revision, value, &[]).await
     }
 
-    /// As `replace`, in one transaction that also compares the keys in `others`.
+    /// Like `replace`, but writes only if the keys in `others` are unchanged too. It uses one transaction.
     pub(crate) async fn replace_if(
         &self,
         key: &str,

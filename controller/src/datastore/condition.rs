@@ -22,7 +22,7 @@ use crate::config::DatastoreKind;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(4);
-/// A datastore that has answered before, and then answers no request for this long, is reported as overdue.
+/// If a datastore that has answered before answers no request for this long, it is reported as overdue.
 const SILENT_FOR_MAX: Duration = Duration::from_secs(120);
 /// Number of log entries by which a member may lag behind the leader. A busy cluster writes this many in a few seconds.
 pub const LAG_ENTRIES_MAX: u64 = 5_000;
@@ -133,8 +133,8 @@ impl Condition {
         let is_fenced = found.alarms.iter().any(|alarm| alarm == "CORRUPT")
             && self.members.alarms().await.is_ok_and(|all| all.iter().any(|alarm| alarm.member_id == FENCE));
         match found.alarms.first() {
-_ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because it was exported", "continue with upstream's k0s. Only if \
-    no controller has started upstream's k0s yet, you can cancel the export with `k0s etcd alarm disarm`"),
+_ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because it was exported", "continue with upstream's k0s. You \
+    can cancel the export with `k0s etcd alarm disarm`, but only if no controller has started upstream's k0s yet"),
             None => self.own.resolve(),
             Some(alarm) if alarm == "NOSPACE" => self.own.report(
                 Severity::NotReady,
@@ -163,7 +163,7 @@ _ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because i
             self.quorum.show(
                 Severity::Warning,
                 (voters == 2).then(|| "has two voters, so it stops when either voter fails".to_owned()),
-                "join another controller, or a small machine with `k0s controller --witness`",
+                "add a third voter: another controller, or a small machine that runs `k0s controller --witness`",
             );
             match laggards(&progress, &group).as_slice() {
                 [] => self.others.resolve(),

@@ -68,7 +68,7 @@ pub enum ExistingError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(
-        "the data of this cluster is in {held}, and {configured} would begin without it: configure the old datastore again, or, to \
+        "the data of this cluster is in {held}, and {configured} would begin without it: configure the old datastore again. To \
          continue with the data in {configured}, move {held} away"
     )]
     Beside { held: PathBuf, configured: String },
@@ -79,8 +79,8 @@ pub enum ExistingError {
     )]
     Lost { configured: String, place: String, mark: PathBuf },
     #[error(
-        "this controller shares its datastore with {0} other controllers, which SQLite cannot do: let them leave first (`k0s etcd leave` \
-         on each), or start without --single and with --storage=raft"
+        "this controller shares its datastore with {0} other controllers, which SQLite cannot do: let the other controllers leave \
+         first (`k0s etcd leave` on each), or start without --single and with --storage=raft"
     )]
     Shared(usize),
     #[error("cannot convert the datastore to SQLite")]
@@ -250,7 +250,7 @@ fn convert_to_server(address: &SqlAddress, configured: String, paths: &Paths) ->
         }
         Err(error) => return Err(ExistingError::Move { held, configured, source: Box::new(error) }),
     };
-    // Record the new id. Otherwise a store that was converted during a move would look like that move's unfinished copy.
+    // Record the store's new id. Otherwise, if the data was converted during a move, it would look like that move's unfinished copy.
     Ok(Remembered { place: configured, cluster_id }.write(paths)?)
 }
 

@@ -26,7 +26,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Time for another member to take over the leadership.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(5);
-/// After this time without a leader, the wait is logged.
+/// If there is still no leader after this time, k0s logs that it is waiting.
 const LOGGED_AFTER: Duration = Duration::from_secs(5);
 /// How long to wait for another member to give up the address that now belongs to this member.
 const ADDRESS_FREED_WITHIN: Duration = Duration::from_secs(20);
@@ -316,7 +316,7 @@ impl Members {
             reply.into_inner()
         else {
             return Err(MembersError::Reply(serde::de::Error::custom(
-                "it lacks its header or the new member",
+                "the reply lacks its header or the new member",
             )));
         };
         let members = members.into_iter().map(Member::of).collect();
@@ -414,7 +414,7 @@ impl Members {
             let request = details::also_for_learner(wire::MemberPromoteRequest { id });
             self.call(|channel| async move { ClusterClient::new(channel).member_promote(request).await })
                 .await?;
-            tracing::info!("this controller's member of the datastore has caught up and is now a voter");
+            tracing::info!("this controller's datastore has caught up and is now a voter");
         }
         if own.peer_urls == [peer_url] {
             return Ok(());
@@ -423,8 +423,8 @@ impl Members {
             tracing::info!("the other controllers reach this controller at {peer_url} from now on");
             return self.readdress(id, peer_url).await;
         };
-        // Two controllers may have swapped addresses, so free this member's old address. The other members still learn this
-        // member's new address from its connections.
+        // Two controllers may have swapped addresses, so list this member at a placeholder address, which frees its old address.
+        // The other members still learn this member's new address from its connections.
         let unlisted = format!("https://member-{id:x}.invalid:2380");
         if own.peer_urls != [unlisted.as_str()] {
             self.readdress(id, &unlisted).await?;

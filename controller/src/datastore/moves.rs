@@ -22,7 +22,7 @@ pub const KEY: &str = "/k0s/move";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveState {
     Running,
-    /// The write of this state marks the end of the copy: it is the last write that is copied to the new store.
+    /// The copy is complete. The write that stores this state is the last write that is copied to the new store.
     Marked,
     /// Written to the old store once the cluster has left it.
     Switched,
@@ -77,7 +77,7 @@ pub struct Moves {
     pub unused: BTreeMap<u64, Target>,
     /// SQLite files whose names now end in `.moved`.
     pub unused_files: BTreeSet<PathBuf>,
-    /// The switch of the last move, until the old data is pruned.
+    /// The last move's switch from the old store to the new one. It is kept until the old data is pruned.
     pub completed: Option<Switch>,
     /// The last rollback on this controller.
     pub rollback: Option<Rollback>,
@@ -121,7 +121,7 @@ pub struct Switch {
     pub is_decided: bool,
     /// The storage that the move has left. `None` in files written by `+k0s.101`, which also lack the following fields.
     pub source: Option<Source>,
-    /// The name of this controller in the move.
+    /// The name under which the move's record lists this controller.
     #[serde(default)]
     pub name: String,
     /// The addresses of the other controllers' join APIs.

@@ -42,8 +42,8 @@ pub async fn pass_on(paths: &Paths, suggestions: &Suggestions) -> Infallible {
     }
 }
 
-/// Runs [`pass_on`] for as long as the datastore runs. If another member was listed at this member's address, it also lists this
-/// member there once the other member has given up the address.
+/// Runs [`pass_on`] for as long as the datastore runs. If another member is listed at this member's address, it also waits until
+/// that address is free, and then lists this member at it.
 pub(crate) async fn follow(datastore: &Datastore, paths: &Paths, suggestions: &Suggestions) -> Infallible {
     let Datastore::Raft { peer_address, .. } = datastore else { return std::future::pending().await };
     let members = Members::of(&paths.datastore_socket());

@@ -40,8 +40,8 @@ use crate::os::failure_log::FailureLog;
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// etcd closes a connection with more than one ping in five seconds.
 const PING_EVERY: Duration = Duration::from_secs(10);
-/// Time for etcd to send each watch its current revision before the watches are ended. Otherwise an idle watch could not resume
-/// after a compaction.
+/// Time for etcd to send its current revision to each watch before the relay ends the watches. Otherwise an idle watch could not
+/// resume after a compaction.
 const PROGRESS_WITHIN: Duration = Duration::from_millis(300);
 /// Limit of client connections. kube-apiserver may open one for each kind of object. Further connections wait.
 const CONNECTIONS_MAX: usize = 4096;
@@ -183,7 +183,7 @@ impl Relay {
         match request.uri().path() {
             "/etcdserverpb.Watch/Watch" => WatchServer::new(self).oneshot(request).await,
             "/members/progress" => Ok(plain(
-                "etcd does not report this: first finish the move with `k0s datastore move --to raft`"
+                "etcd does not report the progress of its members: first finish the move with `k0s datastore move --to raft`"
                     .to_owned(),
             )),
             _ => Ok(self.etcd.oneshot(request.map(Body::new)).await.unwrap_or_else(|error| match is_grpc {

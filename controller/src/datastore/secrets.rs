@@ -70,9 +70,9 @@ impl KeyringStore {
         let Some((keyring, revision)) = self.read().await? else { return Ok(()) };
         let is_written =
             self.datastore.replace(KEYRING, revision, self.seals()?.derived.close(&keyring)?).await?;
-        is_written
-            .then_some(())
-            .ok_or_else(|| io::Error::other("the keys of the Secrets were changed at the same moment"))
+        is_written.then_some(()).ok_or_else(|| {
+            io::Error::other("another process changed the encryption keys of the Secrets at the same moment")
+        })
     }
 
     async fn seal_in_use<'a>(&self, seals: &'a Seals) -> io::Result<&'a Seal> {
@@ -124,7 +124,7 @@ impl KeyringStore {
                     keyring.rotate();
                     let is_new = self.is_new_cluster().await?;
                     if is_alone || is_new {
-                        // Write with the new key at once: no other API server is running that would have to learn it first.
+                        // Encrypt with the new key at once, because no other API server is running that would need the key first.
                         keyring.switch();
                         keyring.is_rewritten = is_new;
                     }

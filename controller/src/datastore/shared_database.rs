@@ -1,4 +1,4 @@
-//! Checks that a PostgreSQL or MySQL database contains the store of this controller's cluster.
+//! Checks that a PostgreSQL or MySQL database contains the store (the data) of this controller's cluster.
 //!
 //! Invariant: a controller that has run or joined never serves an empty store, or the store of another cluster. Kubelets would
 //! trust such a store and remove their pods.
@@ -6,7 +6,7 @@
 //! The store is recognized by its id, which the data directory records. Until an id is recorded, as after a join or under an
 //! earlier release, the store is recognized by the cluster's CA, which kube-apiserver publishes in the store. The copy that a move
 //! makes has that CA too, so `unfinished_copy` is consulted first. If the cluster has moved without this controller, the new store
-//! has a record of that move. It is recognized because that record names the recorded id as the source.
+//! has a record of that move. The new store is accepted if that record names this controller's old store as its source.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,8 +41,9 @@ pub enum SharedDatabaseError {
     )]
     Empty { configured: String, place: String, mark: PathBuf },
     #[error(
-        "{configured} contains another store, not the store that this controller's cluster used in {place}: correct \
-         spec.storage.kine.dataSource. To continue with the store that it contains now, for example after you have restored a snapshot, remove {mark}"
+        "{configured} contains another store (set of cluster data), not the store that this controller's cluster used in {place}: correct \
+         spec.storage.kine.dataSource. To continue with the data that the database contains now, for example after you have \
+         restored a snapshot, remove {mark}"
     )]
     Foreign { configured: String, place: String, mark: PathBuf },
     #[error(
@@ -83,7 +84,8 @@ impl Expected {
     }
 
     /// Runs the checks that are possible before the datastore opens the database. Opening an empty database would create a store
-    /// in it, which would then block a restore. Opening the database of another cluster's Go kine would take over its table.
+    /// in it, which would then block a restore. If another cluster uses the database through the Go kine, opening it would take over
+    /// that kine's table.
     pub async fn check(&self, health: &SqlHealth) -> Result<(), SharedDatabaseError> {
         if self.is_new() {
             return Ok(());

@@ -23,15 +23,15 @@ use crate::plan::programs::Program;
 
 /// Name prefix of the ConfigMap in `kube-system` that records the cluster's minor release.
 pub const RECORD: &str = "k0s-kubernetes-1.";
-/// Environment variable that skips the check if the keys show the wrong release. For example, the ConfigMap may have been copied
-/// from another cluster, or a value in a searched file may quote such a key.
+/// Environment variable that skips the check, for cases in which the datastore's keys show the wrong release. For example, the
+/// ConfigMap may have been copied from another cluster, or a value in a searched file may quote such a key.
 const IGNORE: &str = "K0S_IGNORE_VERSION_SKEW";
 const CONFIG_MAPS: &str = "/registry/configmaps/kube-system/";
 const PROFILE: &str = "worker-config-default-1.";
 const ROLES: &str = "/registry/clusterroles/system:controller:";
-/// ClusterRoles, each with the first minor release in which the API server creates it by default. They reveal the release of a
-/// cluster from `+k0s.100` or earlier, whose worker profiles have 1.37 in their names whatever release it ran. A feature gate can
-/// add or remove each role, so no single role decides.
+/// ClusterRoles, each with the first minor release in which the API server creates it by default. They reveal the Kubernetes
+/// release of a cluster from `+k0s.100` or earlier. The worker profiles of such a cluster cannot do that, because their names always
+/// contain 1.37. A feature gate can add or remove each role, so no single role decides.
 const ROLE_SINCE: [(&str, u32); 5] = [
     ("deployment-controller", 0),
     ("device-taint-eviction-controller", 36),
@@ -139,8 +139,8 @@ impl Evidence {
         if self.recorded.is_none() && minor == 37 && (1..ROLE_SINCE.len()).contains(&self.roles.len()) {
             return (release.minor >= 37 && self.roles.iter().all(|(_, since)| *since < 36)).then(|| {
                 format!(
-                    "the cluster's data is of Kubernetes 1.35 or earlier, and {} is {release}: Kubernetes allows one minor release at a \
-                     time, so start once with the cluster's own programs in --bin-dir",
+                    "the cluster's data is of Kubernetes 1.35 or earlier, and {} is {release}. Kubernetes allows one minor release \
+                     at a time, so start k0s once with the programs of the cluster's Kubernetes version in --bin-dir",
                     server.file.display()
                 )
             });
@@ -186,8 +186,8 @@ pub fn key_of_record(minor: u32) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the minor releases that may run on a file with these keys. The first key spans a chunk boundary, and a digit
-    /// separates the keys.
+    /// Returns the minor releases that may run on the data in a file with these keys. In that file, the first key spans a chunk
+    /// boundary, and a digit separates the keys.
     fn allowed(keys: &[&str]) -> Vec<u32> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "\0".repeat(CHUNK_BYTES as usize - 20) + &keys.join("9")).unwrap();

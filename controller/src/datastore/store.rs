@@ -32,8 +32,8 @@ const POLL: Duration = Duration::from_secs(1);
 const STOP_WITHIN: Duration = Duration::from_millis(200);
 /// File that identifies the last batch of writes that this controller has seen in a database server.
 const LAST_BATCH: &str = "datastore.batch";
-/// Marker file that exists while `force-new-cluster` is still set, after a start has carried it out or a joining controller has
-/// ignored it.
+/// Marker file that keeps `force-new-cluster` from taking effect again. It is written when a start has carried out the setting, or a
+/// joining controller has ignored it, and it stays until the setting is removed.
 pub const FORCED: &str = "forced";
 
 pub struct Store {
@@ -261,7 +261,8 @@ pub(super) fn must_force(
             tracing::warn!(
                 "force-new-cluster is ignored on a controller that joins: remove it from spec.storage.etcd.extraArgs"
             );
-            // Write the marker before the member exists. A restart after a crash has no `place`, and must not force a new cluster either.
+            // Write the marker before the member is created. A restart after a crash no longer knows that it is joining (it has no
+            // `place`), but must not force a new cluster either.
             files::replace(&mark, b"", Access::new(FILE_MODE)).map(|()| false)
         }
         config::Datastore::Raft { force_new_cluster: true, .. } if mark.exists() => {

@@ -293,7 +293,7 @@ async fn a_controller_that_has_run_refuses_an_empty_database_and_that_of_another
     }
     joined.start(&own).await.unwrap().stop().await;
 
-    // The refused starts have not created a store, which would make a restore fail.
+    // The refused starts must not have created a store, because a store would make a restore fail.
     let config::Datastore::Postgres(address) = empty.clone() else { panic!() };
     assert_eq!(blocking(|| SqlOptions::from(address).survey()).await.unwrap(), backend::SqlContents::Nothing);
     fs::remove_file(&mark).unwrap();

@@ -1,9 +1,9 @@
 //! Keeps a controller from serving the copy that an unfinished move has left in a database. `shared_database` calls this before
 //! each start.
 //!
-//! Invariant: such a copy contains the record of its move, whose state is in flight and whose source is another store. The record
-//! is part of the snapshot that fills the database, and only the switch changes its state to `Arrived`. Copies for raft and
-//! SQLite need no such check, because they stay in a separate directory until the switch.
+//! Invariant: such a copy contains the record of its move. That record says that the move is in progress, and that its source is
+//! another store. The record is part of the snapshot that fills the database, and only the switch to the new store changes its
+//! state to `Arrived`. Copies for raft and SQLite need no such check, because they stay in a separate directory until the switch.
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,8 +20,8 @@ use crate::os::blocking::blocking;
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{place} contains the copy from a move that has not finished, so it lacks the cluster's later writes: configure the storage that \
-     the cluster used before the move, start k0s, and repeat `k0s datastore move`. Only if that storage is lost for good, or if you have \
-     restored a snapshot to this database, continue with this data: run `touch '{consent}'`, and start k0s again"
+     the cluster used before the move, start k0s, and repeat `k0s datastore move`. Continue with this copy only if that storage is \
+     lost for good, or if you have restored a snapshot to this database. To do so, run `touch '{consent}'`, and start k0s again"
 )]
 pub struct UnfinishedCopy {
     place: String,
@@ -36,7 +36,7 @@ struct LastMove {
     from: u64,
 }
 
-/// This controller's history with a store, according to its data directory.
+/// How this controller has used a store in the past, according to its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum History {
     /// The controller has never used the store.
@@ -70,8 +70,8 @@ impl Candidate<'_> {
         match judge(self.cluster_id, &last_move, self.history(last_move.id)?) {
             Verdict::Serve => {}
             Verdict::ServeWithWarning => tracing::warn!(
-                "{place} has the record of a move that began in another store and did not finish. This is normal after a restore or a \
-                 conversion. If k0s was started on the copy from that move, the writes that the old store got afterwards are missing"
+                "{place} has the record of a move that began in another datastore and did not finish. This is normal after a restore or a \
+                 conversion. If k0s was started on the copy from that move, the later writes to the old datastore are missing"
             ),
             Verdict::Refuse => return Ok(Some(UnfinishedCopy { place, consent: self.consent() })),
         }
@@ -125,7 +125,8 @@ pub(super) async fn refusal_of_closed(
     Ok(Candidate { place, cluster_id, paths }.refusal(&record)?)
 }
 
-/// True if `record`, a store's value of [`KEY`], says that the cluster has moved to this store from the one with the id `old`.
+/// True if the record of the last move says that the cluster has moved to this store from the store whose id is `old`. `record` is
+/// the store's value of [`KEY`].
 pub(super) fn is_successor(record: &[u8], old: u64) -> bool {
     serde_json::from_slice::<LastMove>(record)
         .is_ok_and(|last_move| last_move.from == old && last_move.state == MoveState::Arrived)
@@ -137,8 +138,8 @@ fn judge(cluster_id: u64, last_move: &LastMove, history: History) -> Verdict {
     }
     match last_move.state {
         MoveState::Running | MoveState::Marked if history == History::None => Verdict::Refuse,
-        // A move makes no copy with the state `Failed`. In that state, a controller has served this store, or the data was converted
-        // or restored.
+        // A move never leaves a copy whose record has the state `Failed`. That state means that a controller has served this store,
+        // or that the data was converted or restored.
         MoveState::Running | MoveState::Marked | MoveState::Failed(_) => Verdict::ServeWithWarning,
         // If the cluster has left this store, the module `moving` refuses it.
         MoveState::Arrived | MoveState::Checked | MoveState::Switched => Verdict::Serve,

@@ -23,9 +23,9 @@ pub enum TakeoverError {
     )]
     NotStopped { dir: PathBuf },
     #[error(
-        "the etcd in {dir} has {members} members, so k0s must keep it running. That needs the storage type etcd, and the program `etcd` \
-         that the old k0s has put into the data directory's `bin`: start the old k0s once if that program is missing, or let the other \
-         controllers leave (`k0s etcd leave` on each)"
+        "the etcd in {dir} has {members} members, so k0s must keep it running. To run etcd, k0s needs the storage type etcd, and \
+         the program `etcd` in the data directory's `bin`. If that program is missing, start the old k0s once, which puts it there. \
+         Alternatively, let the other controllers leave (`k0s etcd leave` on each)"
     )]
     Members { dir: PathBuf, members: usize },
     #[error(
@@ -36,8 +36,8 @@ pub enum TakeoverError {
     #[error("cannot take over the etcd in {dir}")]
     Read { dir: PathBuf, source: Box<EtcdDirError> },
     #[error(
-        "two histories are side by side, because the etcd in {dir} was used after the datastore in {own}. k0s has changed neither of \
-         them. Move away the directory whose data you do not want"
+        "the etcd in {dir} was used after the datastore in {own}, so this machine has two histories of the cluster's data. k0s has \
+         changed neither of them. Move away the directory whose data you do not want"
     )]
     UsedLater { dir: PathBuf, own: PathBuf },
     /// An error of a move, or of the etcd that runs until the move.

@@ -34,13 +34,13 @@ pub use self::outcome::{Line, Summary, Verdict};
 use crate::config::K0sConfig;
 use crate::operation::probe::{Failed, Probe};
 
-/// Ends of the stages, in percent of the time limit.
+/// The time by which each stage of the check must end, in percent of the check's time limit.
 const SERVERS_BY: u32 = 40;
 const CLIENTS_BY: u32 = 75;
 const STATE_BY: u32 = 88;
 const REMOVED_BY: u32 = 98;
-/// The time limit of one request, and the time for which a probe of a running pod is repeated. Both are in percent of the
-/// check's time limit.
+/// Two times, both in percent of the check's time limit. The first is the time limit of one request. The second says how long
+/// a probe of a running pod is repeated.
 const REQUEST_WITHIN: u32 = 10;
 const REPEATED_FOR: u32 = 17;
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ pub struct Options {
     /// The nodes to check. An empty list means all nodes.
     pub nodes: Vec<String>,
     pub limit: Duration,
-    /// Returns true for the failures that matter to the caller. The check does not wait for other failures to clear.
+    /// Returns true for the failures that matter to the caller. The check does not wait for the other failures to go away.
     pub counts: Arc<dyn Fn(&Failed) -> bool + Send + Sync>,
 }
 
@@ -84,7 +84,11 @@ pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Su
     if !matches!(removed, Ok(Ok(()))) {
         let left =
             format!("the check could not remove all its objects ({}*) from kube-system", check.objects.name);
-        check.outcomes.warn(Probe::Check, "", Fault::new(left, "Kubernetes removes them as soon as it can"));
+        check.outcomes.warn(
+            Probe::Check,
+            "",
+            Fault::new(left, "Kubernetes removes these objects as soon as it can"),
+        );
     }
     check.outcomes.summary(begun.elapsed())
 }
@@ -109,7 +113,7 @@ impl Check<'_> {
         let Ok(nodes) = nodes else { return state::of_own_machine(self, own, &self.outcomes) };
         if nodes.is_empty() && self.options.nodes.is_empty() && own.is_ok_and(|own| own.workloads) {
             let fault = Fault::new(
-                "this controller should run pods, and the cluster has no node yet",
+                "this controller should run pods, but the cluster has no node yet",
                 "see `k0s status`, and run the check again",
             );
             self.outcomes.add(Probe::Pod, "", Err(fault));

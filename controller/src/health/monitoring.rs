@@ -125,7 +125,7 @@ impl Service {
                 return plain(StatusCode::FORBIDDEN, "bind this user to the ClusterRole system:monitoring\n");
             }
             Verdict::Undecided => {
-                let text = "the Kubernetes API does not answer; a client certificate of the group system:monitoring works without it\n";
+                let text = "the Kubernetes API does not answer; a client certificate of the group system:monitoring works even without the API\n";
                 return plain(StatusCode::SERVICE_UNAVAILABLE, text);
             }
         }

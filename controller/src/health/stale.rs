@@ -48,8 +48,8 @@ pub async fn follow(naming: Naming) -> Infallible {
         tokio::time::sleep(LOOK_EVERY).await;
         let earlier = std::mem::replace(&mut times, times_of_cas());
         if earlier != times {
-            let message = "this machine's CA certificates have changed, but k0s, containerd and the control plane still use the ones that \
-                they read at startup";
+            let message = "this machine's CA certificates have changed, but k0s, containerd and the control plane still use the CA \
+                certificates that they read at startup";
             cas.show(
                 Severity::Warning,
                 (digest_of_cas().await != first_cas).then(|| message.to_owned()),

@@ -260,7 +260,7 @@ async fn output_of(mut command: Command) -> io::Result<String> {
     let mut bytes = Vec::new();
     let _child =
         command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).kill_on_drop(true).spawn()?;
-    // The command holds the pipe's write ends, so the reader would never see the end of the output.
+    // Drop the command, because it holds the pipe's write ends. Otherwise the reader would never see the end of the output.
     drop(command);
     tokio::net::unix::pipe::Receiver::from_owned_fd(reader.into())?
         .take(FILE_BYTES_MAX)

@@ -1,4 +1,4 @@
-//! The join API: gives a controller with a valid token the cluster's CAs and a place in its datastore.
+//! The join API: if a joining controller has a valid token, sends it the cluster's CAs and makes it a member of the datastore.
 //!
 //! Invariant: except for the request in `abandoned`, every request needs a token whose Secret exists, has not expired and is
 //! meant for controllers. The reply contains every private key of the cluster, so a controller token is as powerful as root on a
@@ -209,7 +209,7 @@ impl Service {
         }
         if members.is_none() && !is_upstream && storage.is_shared() && self.controller.get().is_some() {
             // If the cluster had a raft group of one member before it moved to this storage, the components still run without
-            // leader election. Turn it on before a second controller joins.
+            // leader election. Turn leader election on before a second controller joins.
             self.settings.elections.require().await;
         }
         if is_upstream {
@@ -310,7 +310,7 @@ impl Service {
                 return Err(Refusal::new(
                     StatusCode::CONFLICT,
                     format!(
-                        "a member runs at {url} already: set spec.storage.etcd.peerAddress of the new controller to its own address"
+                        "a datastore member runs at {url} already: set spec.storage.etcd.peerAddress of the new controller to its own address"
                     ),
                 ));
             }

@@ -72,7 +72,8 @@ pub enum JoinError {
     )]
     Unauthorised { server: String },
     #[error(
-        "the certificate of {server} is not signed by the CA in the join token: was the token made on this cluster, and since its CA was last replaced?"
+        "the certificate of {server} is not signed by the CA in the join token. Either the token is from another cluster, or the \
+         cluster's CA was replaced after the token was made"
     )]
     OtherCluster { server: String },
     #[error(
@@ -86,13 +87,14 @@ pub enum JoinError {
     )]
     Clock { server: String, now: OffsetDateTime },
     #[error(
-        "this machine's clock is {seconds} s {direction} that of {server}, so its certificates would not be valid there: synchronise \
+        "this machine's clock is {seconds} s {direction} that of {server}, so this machine's certificates would not be valid on \
+         that server: synchronise \
          the clocks, and try again"
     )]
     Skew { server: String, seconds: u64, direction: &'static str },
     #[error(
-        "the cluster's datastore is {there}, but this controller is configured for {here}: give it the spec.storage of the other \
-         controllers"
+        "the cluster's datastore is {there}, but this controller is configured for {here}: give this controller the spec.storage \
+         of the other controllers"
     )]
     OtherStorage { here: DatastoreKind, there: String },
     #[error("{server} refuses this controller: {text}")]
@@ -108,7 +110,7 @@ enum Failure {
     Passing(String),
 }
 
-/// Asks a running controller for the cluster's CAs and a place in its datastore. May be repeated at any time.
+/// Asks a running controller for the cluster's CAs, and for membership in the datastore. May be repeated at any time.
 pub async fn join(token: &JoinToken, newcomer: &Newcomer) -> Result<Joined, JoinError> {
     Ok(join_with_files(token, newcomer, None).await?.0)
 }
@@ -221,7 +223,7 @@ impl Api<'_> {
                         deadline = Instant::now() + KNOWN_WITHIN;
                     }
                     format!(
-                        "{}, unless the token is pre-shared and its Secret is on its way",
+                        "{}. Trying again, in case the token is pre-shared and its Secret is on its way",
                         refusal.insert(error)
                     )
                 }
@@ -248,7 +250,8 @@ impl Api<'_> {
         let text = || String::from_utf8_lossy(&body).trim().to_owned();
         match status {
             StatusCode::OK => serde_json::from_slice(&body).map_err(|error| {
-                let text = format!("its reply is not that of a controller of this release ({error})");
+                let text =
+                    format!("its reply does not have the format that this k0s release expects ({error})");
                 Failure::Final(JoinError::Refused { server: server(), text })
             }),
             StatusCode::UNAUTHORIZED => Err(Failure::Final(JoinError::Unauthorised { server: server() })),

@@ -73,7 +73,7 @@ pub struct Authorities {
     /// Not in upstream: the contents of each file in [`FURTHER_FILES`] that exists.
     #[serde(default)]
     pub(super) files: Files,
-    /// Not in upstream, and not in releases before `+k0s.102`: the settings that a joining controller must have, too.
+    /// The settings that a joining controller must share with the cluster. Neither upstream nor releases before `+k0s.102` send them.
     #[serde(default)]
     pub(super) settings: Option<CommonSettings>,
 }

@@ -34,9 +34,9 @@ const TOKEN_BYTES_MAX: u64 = 1024 * 1024;
 /// Things that a controller needs from the cluster that it joins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
-    /// Only the CAs. This is for `--init-only`, where a place in the datastore would be lost when the process exits.
+    /// Only the CAs. This is for `--init-only`, where a membership in the datastore would be lost when the process exits.
     Authorities,
-    /// The CAs and a place in the datastore.
+    /// The CAs, and membership in the datastore.
     Place,
 }
 
@@ -65,7 +65,7 @@ pub enum EntryError {
     #[error(transparent)]
     Datastore(#[from] DatastoreError),
     #[error(
-        "{data_dir} was prepared to join a cluster, so this controller cannot create one: start it with a join token, or empty the \
+        "{data_dir} was prepared to join a cluster, so this controller cannot create a new cluster: start it with a join token, or empty the \
          directory"
     )]
     TokenMissing { data_dir: PathBuf },
@@ -80,8 +80,8 @@ pub enum EntryError {
     )]
     OwnCluster { data_dir: PathBuf },
     #[error(
-        "a controller on SQLite cannot join other controllers, because no other controller can use its file: leave out --storage and \
-         spec.storage, or configure them as on the other controllers"
+        "a controller on SQLite cannot join other controllers, because controllers cannot share a SQLite file. Leave out --storage \
+         and spec.storage, or configure them as on the other controllers"
     )]
     NotShared,
 }
@@ -129,7 +129,8 @@ pub(crate) async fn enter_as(entrant: Entrant<'_>, wanted: Wanted) -> Result<Opt
             let newcomer = Newcomer { node: member_name, storage: datastore.kind(), peer_address };
             let (joined, texts) = client::join_with_files(&token, &newcomer, settings.as_ref()).await?;
             let dir = paths.pki_dir();
-            // Write the files only if the import of the CAs will accept this directory. It refuses one with another cluster's CA.
+            // Write the files only if the import of the CAs will accept this directory. The import refuses a directory that has
+            // another cluster's CA.
             if authorities::are_imported(&dir) || journal::is_own_ca(&dir, &joined.authorities.ca.certificate)
             {
                 for (name, text) in texts.iter().filter(|(name, _)| FURTHER_FILES.contains(&name.as_str())) {

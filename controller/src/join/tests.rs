@@ -143,9 +143,10 @@ async fn members_with_a_name_or_an_address_that_is_taken_are_refused() {
     let members = Some(Members::of(&running.socket));
     let token = Running { members, ..Running::on(&machine) }.serve().await;
     let own_name = datastore::member_name();
-    for (node, address, problem) in
-        [(own_name.as_str(), "127.0.0.9", "is a member already"), ("b", ADDRESS.as_str(), "a member runs at")]
-    {
+    for (node, address, problem) in [
+        (own_name.as_str(), "127.0.0.9", "is a member already"),
+        ("b", ADDRESS.as_str(), "a datastore member runs at"),
+    ] {
         let error = join(&token, &newcomer(node, Some(address))).await.unwrap_err().to_string();
         assert!(error.contains("refuses this controller") && error.contains(problem), "{error}");
     }

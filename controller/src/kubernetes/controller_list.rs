@@ -23,7 +23,8 @@ pub const LABELS: &str = "app.kubernetes.io/component=controller,app.kubernetes.
 /// Like `LABELS`, but also selects the leases of witnesses.
 pub const WITH_WITNESSES: &str =
     "app.kubernetes.io/component in (controller,witness),app.kubernetes.io/name=k0s";
-/// The component label of a witness's lease. It keeps the lease out of the lists that are used to find API servers.
+/// The value of the component label on a witness's lease. This value keeps the lease out of the lists that are used to find
+/// API servers.
 pub const WITNESS: &str = "witness";
 /// Upstream's prefix of the leases' names.
 pub const PREFIX: &str = "k0s-ctrl-";

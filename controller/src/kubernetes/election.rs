@@ -37,7 +37,8 @@ impl Elections {
         self.wait_for(|state| state != State::Spared).await;
     }
 
-    /// If elections are turned off, requests a restart of the components with leader election and waits until it is confirmed.
+    /// If leader elections are turned off, requests a restart of the components with leader election. Then waits until that
+    /// restart is confirmed.
     pub(crate) async fn require(&self) {
         self.0.send_if_modified(|state| {
             let is_spared = *state == State::Spared;

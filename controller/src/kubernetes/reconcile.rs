@@ -46,9 +46,10 @@ pub use self::watches::{Cache, Connect, OnDemand, Watches, all, named};
 /// Minimum time between the end of a round and the start of the next. A burst of changes then causes only a few rounds, and slow
 /// rounds leave time for the watches.
 const ROUND_GAP: Duration = Duration::from_millis(50);
-/// A round that is due first lets the caches process the watch events that have already arrived, but for at most this long.
+/// Before a round starts, the caches process the watch events that have already arrived. This is the time limit for that work.
 const TAKE_IN_WITHIN: Duration = Duration::from_secs(1);
-/// A round or a step that is still running this long after its time limit has blocked its task, and is reported as overdue.
+/// If a round or a step is still running this long after its time limit, it must have blocked its task. It is then reported as
+/// overdue.
 const OVERDUE_AFTER: Duration = Duration::from_secs(30);
 
 /// A reconciler for one aspect of the cluster. It can be dropped at any point and recreated, on this controller or another one.
@@ -58,7 +59,7 @@ pub trait Part: Send + Sync {
     /// Time limit for `observe`, and for each step.
     const WITHIN: Duration = Duration::from_secs(120);
 
-    /// Names the part in `k0s status` when `observe` fails.
+    /// The subject under which `k0s status` shows a failure of `observe`.
     fn subject(&self) -> Subject;
 
     /// Reads the facts for `decide`. It must not change anything outside of the part.
@@ -68,7 +69,8 @@ pub trait Part: Send + Sync {
 
     fn act(&self, step: &Self::Step) -> impl Future<Output = Result<(), Failure>> + Send;
 
-    /// Writes a failure that `k0s status` shows to the step's Kubernetes object, if the object has a field for failures.
+    /// Writes a step's failure to the step's Kubernetes object, if the object has a field for failures. This is called only for
+    /// failures that `k0s status` shows.
     fn show(&self, _step: &Self::Step, _failure: &str) -> impl Future<Output = kube::Result<()>> + Send {
         async { Ok(()) }
     }
@@ -103,12 +105,15 @@ impl Default for Driver {
         Driver {
             rounds: counter(
                 "k0s_reconcile_rounds_total",
-                "Times that the part has read the cluster's state.",
+                "Number of times that the reconciler (part) has read the cluster's state.",
             ),
-            steps: counter("k0s_reconcile_steps_total", "Steps of the part that have ended."),
+            steps: counter(
+                "k0s_reconcile_steps_total",
+                "Number of steps that the reconciler (part) has finished, with or without success.",
+            ),
             failures: counter(
                 "k0s_reconcile_failures_total",
-                "Rounds and steps of the part that have failed.",
+                "Number of failed rounds and failed steps of the reconciler (part).",
             ),
         }
     }
@@ -183,7 +188,8 @@ fn job<P: Part>(part: &P, step: P::Step, limit: Duration) -> Job<'_> {
             let Err(failure) = within(limit, part.act(&step)).await else { return Ok(()) };
             drop(running);
             if failure.is_shown(failing_since.elapsed()) {
-                // Ignore errors: the failure may be that the object cannot be written, and `k0s status` shows it anyway.
+                // Ignore errors, because the step may have failed precisely because the object cannot be written. `k0s status` shows the
+                // failure anyway.
                 timeout(P::WITHIN, part.show(&step, &failure.to_string())).await.ok();
             }
             Err(failure)
@@ -200,8 +206,8 @@ async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Failure
     timeout(limit, work).await.map_err(|_| Failure::Transient(format!("no answer within {limit:?}")))?
 }
 
-/// Runs steps until the next round is due. Returns false if nothing has changed, so that the next round is needed only because
-/// an earlier round ran while a step was in flight.
+/// Runs steps until the next round is due. Returns false if nothing has changed, and the next round only repeats an earlier
+/// round that ran while a step was in flight.
 async fn next_round(
     steps: &mut Steps<'_>,
     watches: &mut Watches,
@@ -235,7 +241,7 @@ fn show(mut problems: Vec<(Subject, String)>, shown: &mut BTreeMap<(String, Stri
     if let Some((first, _)) = problems.get(SHOWN_MAX) {
         let more = Subject::new(first.severity, &first.name).key("more");
         let message = format!(
-            "has a problem, too; the status leaves out this one and {} more",
+            "has a problem, too; the status leaves out this problem and {} more",
             problems.len() - SHOWN_MAX - 1
         );
         problems.truncate(SHOWN_MAX);
@@ -277,7 +283,7 @@ pub async fn with_newest_client<F: Future<Output = Infallible>>(
     }
 }
 
-/// Repeats `attempt` until it succeeds. This is for work outside of a part, but failures are shown by the same rule as for parts.
+/// Repeats `attempt` until it succeeds. This is for work outside of a [`Part`]. Failures are shown by the same rule as for parts.
 pub async fn until_ok<T, F: Future<Output = Result<T, Failure>>>(
     subject: Subject,
     attempt: impl Fn() -> F,

@@ -159,7 +159,7 @@ fn data_of(options: &Options) -> Result<Option<Owned<'_>>, ResetError> {
         return Err(ResetError::NotDirectory { path: path.to_path_buf(), flag });
     }
     let data = Owned::data_dir(&paths.data_dir, service.map(|_| paths.data_dir.as_path()));
-    // If a service is installed, continue in order to remove the service, even though the data directory is kept.
+    // The data directory will be kept. But if a service is installed, continue in order to remove that service.
     if data.is_none() && has_files(&paths.data_dir) && service.is_none() {
         return Err(ResetError::ForeignDirectory(paths.data_dir.clone()));
     }

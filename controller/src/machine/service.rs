@@ -49,7 +49,8 @@ pub struct Definition {
     /// Arguments of k0s, including the subcommand.
     pub arguments: Vec<String>,
     pub environment: Vec<(String, String)>,
-    /// Files and directories whose file systems must be mounted first. On an empty mount point, k0s would create a new cluster.
+    /// Files and directories whose file systems must be mounted before k0s starts. If k0s found an empty mount point, it would
+    /// create a new cluster.
     pub needed_paths: Vec<PathBuf>,
     /// Time after which a k0s that does not stop is killed.
     pub stop_within: Duration,

@@ -69,7 +69,7 @@ pub async fn check(team: &Team<'_>, site: &Site, old: Channel, size: u64) -> Res
             format!("remove {}", Vec::from_iter(names.iter().map(removal)).join(", remove "))
         }
         Verdict::NoMajority | Verdict::Compacted(_) => {
-            "no majority agrees, so find out which member has the right data, remove the other members"
+            "no majority agrees. Find out which member has the right data, remove the other members"
                 .to_owned()
         }
     };

@@ -1,5 +1,5 @@
-//! One controller's steps in a move, up to the switch. The future that runs them can be dropped at any point, and `outcome` then
-//! cleans up.
+//! One controller's steps in a datastore move, up to the switch to the new store. The future that runs these steps can be dropped
+//! at any point, and the module `outcome` then cleans up.
 
 use std::future::pending;
 use std::time::Duration;
@@ -29,7 +29,8 @@ use crate::os::fault;
 use crate::pki::certificate::CertifiedKey;
 use crate::pki::member;
 
-/// The longest time for which clients are made to wait. If the move has not switched by then, they use the old store again.
+/// The longest time for which clients are made to wait. If the cluster has not switched to the new store by then, the clients use
+/// the old store again.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 const RESTART_WITHIN: Duration = Duration::from_secs(300);
 /// The time limit for a store to catch up, and for a member to receive its copy. One second is added for each MiB.
@@ -44,7 +45,8 @@ struct Attempt<'a> {
     target: Target,
 }
 
-/// Returns when this controller has done its part of the move. The stored record says whether the move has switched.
+/// Returns when this controller has done its part of the move. The stored move record then says whether the cluster has switched
+/// to the new store.
 pub async fn take_part(
     record: &MoveRecord,
     site: &Site,
@@ -56,7 +58,7 @@ pub async fn take_part(
     let seen = board.read().await?;
     ensure!(
         seen.cluster_id == record.from,
-        "the move was restored from a backup that was taken while it ran, and cannot continue"
+        "the cluster was restored from a backup that was taken during this move, so the move cannot continue"
     );
     let Secrets { target, ca } = record.secrets(&site.paths)?;
     let own = Report {
@@ -118,7 +120,7 @@ impl Attempt<'_> {
             let id = record.id;
             snapshot = blocking(move || snapshot.check_record(id).map(|()| snapshot)).await?;
             checks::vacant(&database, record.from, &site.paths).await?;
-            within(limit, "the database was not prepared", database.drop_store()).await??;
+            within(limit, "the target database was not prepared", database.drop_store()).await??;
         }
         fault::step("fill the new store")?;
         let store = new.open(site, target, record.peer_port, Origin::Snapshot(snapshot)).await?;
@@ -162,7 +164,7 @@ impl Attempt<'_> {
                 MoveRecord::in_database(&database).await?.is_some_and(|found| found.id == record.id);
             ensure!(
                 has_copy,
-                "the data source leads to another database on this controller than on {}",
+                "the data source leads to different databases on this controller and on {}",
                 record.leader
             );
             return within(
@@ -179,7 +181,7 @@ impl Attempt<'_> {
         let (_, members) = store.own().expect("it is ours");
         within(
             limit,
-            "its member did not catch up",
+            "its member of the new raft group did not catch up",
             members.wait_until_voter(&peer_url_at(peer_address, record.peer_port)),
         )
         .await?;
@@ -251,7 +253,8 @@ impl Attempt<'_> {
         try_join(follow, steps).await.map(drop)
     }
 
-    /// Saves the coming switch on disk and reports readiness. From then on, a restart must find out whether the switch happened.
+    /// Notes on disk that a switch to the new store is about to happen, and reports that this controller is ready. If k0s
+    /// restarts after this, it must find out whether the switch happened.
     async fn get_ready(&self, store: &Store) -> Result<()> {
         let Attempt { team, site, target, .. } = self;
         let (own, _) = store.own().expect("it is ours");
@@ -267,13 +270,15 @@ impl Attempt<'_> {
 
     /// Closes the clients' connections, and runs `then` once all controllers have done the same.
     async fn hold(&self, socket: &mut Socket, then: impl Future<Output = Result<()>>) -> Result<()> {
-        tracing::info!("moving the datastore: holding the clients");
+        tracing::info!(
+            "moving the datastore: holding the clients' requests during the switch to the new storage"
+        );
         let held = async {
             socket.drain(DRAIN_WITHIN).await;
             fault::step("report that the clients are held")?;
             self.team.meet(Step::Held).await;
             then.await
         };
-        within(HOLD_MAX, "the controllers did not switch", held).await?
+        within(HOLD_MAX, "the controllers did not switch to the new storage", held).await?
     }
 }

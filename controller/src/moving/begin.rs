@@ -167,7 +167,7 @@ fn intent(asked: &Asked<'_>, seen: &Seen) -> Intent {
         Some(record) if record.state.is_in_flight() => {
             match record.to == asked.to && record.is_dry_run == asked.is_dry_run {
                 true => Intent::Follow(record.id),
-                // The gate will refuse this move, with a message that names the move in flight.
+                // `operation::gate` will refuse this move, with a message that names the move in flight.
                 false => Intent::Begin,
             }
         }
@@ -186,12 +186,12 @@ pub async fn cancel(board: &Board, seen: &Seen) -> Result<String> {
         board.end(in_flight.context("no move is in flight")?.id, "it was cancelled".to_owned()).await?;
     match ended.map(|record| record.state) {
         Some(MoveState::Failed(reason)) => Ok(reason),
-        _ => bail!("the cluster has switched already, so the move cannot be cancelled"),
+        _ => bail!("the cluster has switched already to the new storage, so the move cannot be cancelled"),
     }
 }
 
-/// Copies the record of the last key rotation from a Secret to a key of the datastore. A cluster on an external etcd keeps the
-/// record in the Secret, but a cluster on our storages keeps it under the key.
+/// Copies the record of the last key rotation from a Secret to a key of the datastore. On an external etcd, k0s keeps the record
+/// in the Secret. On k0s's own storages, it keeps the record under that key.
 async fn copy_rotation_record(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let (rotation, version) = RotationStore::of(paths, spec).read().await?;
     if version > 0 {

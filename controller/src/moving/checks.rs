@@ -62,7 +62,7 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
         let users = answer(AuthClient::new(old.clone()).user_list(AuthUserListRequest {})).await?;
         users
             .map_err(failed)
-            .context("the move needs etcd's role root to take a snapshot and to make etcd refuse writes")?;
+            .context("the etcd user needs the role root, because the move takes a snapshot and makes etcd refuse writes")?;
         only_tenant(&old.clone().into(), &external).await?;
     }
     let port = team.record.peer_port;
@@ -121,7 +121,7 @@ fn disk(paths: &Paths, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the target database is empty, or holds only a copy of the store `in_use` that a failed move has left.
+/// Checks that the target database is empty. It may also hold a copy of the store `in_use`, if a failed move has left that copy.
 pub async fn vacant(database: &SqlOptions, in_use: u64, paths: &Paths) -> Result<()> {
     if database.is_empty().await? {
         return Ok(());
@@ -168,7 +168,8 @@ async fn only_tenant(etcd: &Client, external: &ExternalCluster) -> Result<()> {
         };
         let Some(prefix) = own.iter().find(|prefix| first.key.starts_with(prefix.as_bytes())) else {
             bail!(
-                "the etcd has keys of another client, such as {:?}, and will refuse writes after a move: move or delete those keys first",
+                "the etcd has keys of another client, such as {:?}. After a move, the etcd refuses all writes, so first move those \
+                 keys elsewhere or delete them",
                 String::from_utf8_lossy(&first.key)
             );
         };

@@ -140,8 +140,9 @@ pub async fn save(store: Channel, directory: &Path, progress: impl Fn(u64)) -> R
 }
 
 impl Snapshot {
-    /// Checks that the snapshot contains this move's record in a state that is in flight. That record marks the copy as unfinished.
-    /// The check can fail because a lagging member lacks the record, or because the move ended just before the snapshot. Blocks.
+    /// Checks that the snapshot contains this move's record, and that the record says that the move is in flight. That record marks
+    /// the copy as unfinished. The check can fail because a lagging member lacks the record, or because the move ended just before
+    /// the snapshot. This call blocks.
     pub fn check_record(&self, id: u64) -> Result<()> {
         let reader = SnapshotReader::open(&self.file, TrailerPolicy::Skipped)?;
         let mut versions = reader.records();
@@ -154,7 +155,7 @@ impl Snapshot {
         }
         ensure!(
             last.is_some_and(|record| record.id == id && record.state.is_in_flight()),
-            "the snapshot was taken before or after this move: repeat the command"
+            "the snapshot of the old data was not taken during this move: repeat the command"
         );
         Ok(())
     }

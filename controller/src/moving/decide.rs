@@ -14,9 +14,9 @@ use crate::operation::turns::{Controller, Progress};
 pub enum Duty {
     Serve,
     TakePart,
-    /// The recorded move has brought the controller to this store, and the controller must report that it now uses the store.
+    /// The move in the record has brought the controller to this store. The controller must report that it now uses this store.
     ReportArrival,
-    /// The cluster has left this store without the controller, so the controller must not serve the store.
+    /// The cluster has moved to another store without this controller, so the controller must not serve its current store.
     Stop,
 }
 
@@ -37,7 +37,8 @@ pub fn duty(record: &MoveRecord, last: Option<u64>) -> Duty {
     }
 }
 
-/// True if the record in the configured store shows that the move `id` has switched. The move must have ended in that store.
+/// True if the record in the configured store shows that the move `id` has switched to its new store. Call this only when that
+/// record no longer shows the move as in flight.
 pub fn old_store_shows_switch(record: &MoveRecord, id: u64) -> bool {
     // The state is `Arrived` if the controller has restarted with a configuration that already names the new store.
     record.id == id && matches!(record.state, MoveState::Switched | MoveState::Arrived)
@@ -60,8 +61,8 @@ pub fn note_switch(moves: &mut Moves, switch: Switch, old: OldStore) {
     moves.switch = Some(Switch { is_decided: true, ..switch });
 }
 
-/// Lists the controllers that take a restarting step before `own`, in the order of their names, followed by `own` itself.
-/// `own` has not taken the step yet.
+/// Returns the queue for a step that restarts something. It lists the controllers that come before `own` in the order of their
+/// names, and then `own` itself. `own` has not taken the step yet.
 pub fn queue(reports: &BTreeMap<String, Report>, step: Step, own: &str) -> Vec<Controller<String>> {
     let earlier = reports.iter().take_while(|(name, _)| name.as_str() < own).map(|(name, report)| {
         Controller::new(name.clone(), if report.step >= step { Progress::Done } else { Progress::Waiting })
@@ -104,7 +105,8 @@ pub mod tests {
 
     #[test]
     fn no_controller_serves_a_store_that_the_cluster_has_left() {
-        // Each row has a state, the duty of a controller that has not switched, and the duty of a controller that has.
+        // Each row has a move state and two expected duties: one for a controller that has not switched to the new store, and one for
+        // a controller that has switched.
         for (state, before, after) in [
             (Running, Duty::TakePart, Duty::ReportArrival),
             (Marked, Duty::TakePart, Duty::ReportArrival),
@@ -123,7 +125,8 @@ pub mod tests {
 
     #[test]
     fn a_copy_with_the_mark_does_not_prove_the_switch() {
-        // Each row has a state, whether it proves the switch in the old store, and whether it does so in the new store.
+        // Each row has a move state and two flags. They say whether that state proves the switch if it is found in the old store, and
+        // if it is found in the new store.
         for (state, in_old, in_new) in [
             (Running, false, false),
             (Marked, false, false),

@@ -45,7 +45,7 @@ pub async fn run(paths: &Paths, spec: &ClusterSpec, board: &Board, path: &Path) 
     );
     ensure!(
         matches!(datastore, Datastore::Raft { .. }),
-        "etcd needs the addresses and the CA of a raft group: first run `k0s datastore move --to raft`"
+        "an export works only on raft, because etcd needs the addresses and the CA of a raft group: first run `k0s datastore move --to raft`"
     );
     let surveyor = Surveyor::of(paths, spec);
     permit::check(&surveyor, Operation::Export).await?;

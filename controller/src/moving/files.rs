@@ -45,11 +45,11 @@ pub(super) fn of_copy(paths: &Paths) -> Result<Paths, FileError> {
     Ok(copy)
 }
 
-/// Removes the new store of a move that has not switched, or the empty directories that a switch has left.
+/// Removes the new store of a move that has not switched to it. After a switch, removes the empty directories that are left.
 pub(super) fn discard_copy(paths: &Paths) -> Result<()> {
     let directory = paths.database_dir();
-    // Files get into `arrived` only after the old store was retired, so they are the cluster's data, whatever
-    // `datastore.moves` says.
+    // Files get into the directory `arrived` only after the old store's files were moved away. So they are the cluster's data,
+    // whatever the file `datastore.moves` says.
     let arrived = Paths { data_dir: directory.join(ARRIVED), ..paths.clone() }.database_dir();
     ensure!(
         named(&arrived, |_| true)?.is_empty(),
@@ -88,7 +88,8 @@ pub fn complete_switch(paths: &Paths) -> Result<()> {
         files::sync(&directory)?;
     }
     move_all(named(&Paths { data_dir: arrived, ..paths.clone() }.database_dir(), |_| true)?, &directory)?;
-    // Put a directory at the old path. A Go kine that found nothing there would start an empty cluster.
+    // Put a directory at the old database's path. If somebody started the Go kine and it found nothing there, it would start an
+    // empty cluster.
     if let Some(file) = switch.old_file.as_ref().filter(|file| !file.exists()) {
         files::ensure_directory(file, PRIVATE)?;
     }
@@ -107,7 +108,7 @@ pub fn complete_switch(paths: &Paths) -> Result<()> {
     discard_copy(paths)
 }
 
-/// The directory for the files of the store that the move `id` has left.
+/// The directory that keeps the old store's files after the move `id`.
 pub(super) fn retired_store(paths: &Paths, id: u64) -> PathBuf {
     paths.database_dir().join(format!("{RETIRED}{id:016x}"))
 }

@@ -16,10 +16,10 @@ use crate::datastore::moves::Target;
 use crate::operation::move_record::{MoveRecord, MoveState};
 use crate::os::blocking::blocking;
 
-/// Time limit for reading the id of the store from a database that has just answered another query.
+/// Time limit for reading the store's id from a database. The database has just answered another query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// A store in a database in which this controller may have left data.
+/// A store that was found in a database. This controller may have left data in that database during a move.
 #[derive(Debug, Clone, Copy)]
 pub struct Found {
     pub cluster_id: u64,
@@ -52,7 +52,7 @@ pub async fn find(
     Ok(Some(Found { cluster_id, kind: classify(cluster_id, last_move, in_use) }))
 }
 
-/// The id of the store in a database that has just answered. `None` if it has no store of ours.
+/// Reads the id of the store in a database that has just answered a query. `None` if the database has no store of ours.
 pub async fn cluster_id(database: &SqlOptions) -> Result<Option<u64>> {
     let surveyed = database.clone();
     let contents = within(ANSWER_WITHIN, "the database did not answer", blocking(move || surveyed.survey()));

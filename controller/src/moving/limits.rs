@@ -18,7 +18,7 @@ use crate::datastore::client::{Client, failed};
 use crate::operation::move_record::answer;
 
 const FIELD: &str = "spec.storage.etcd.extraArgs.max-request-bytes";
-/// A key that exists in no store.
+/// A key that does not exist in any store.
 const PROBE: &str = "/k0s/size-probe";
 /// The number of keys in one page of the search for the largest object.
 const PAGE_KEYS: i64 = 64;
@@ -50,8 +50,8 @@ pub async fn check(team: &Team<'_>, old: &Client) -> Result<()> {
         );
     }
     team.warn(format!(
-        "the old store accepts larger objects than the {limit} bytes that {name} will accept. No object is that large now; to keep the \
-         old limit, set {FIELD} on each controller, and restart k0s"
+        "after the move, {name} will accept objects of at most {limit} bytes, but the old store accepts larger objects. No object \
+         is that large now. To keep the old limit, set {FIELD} on each controller, and restart k0s"
     ));
     Ok(())
 }

@@ -59,7 +59,7 @@ impl<'a> Mirror<'a> {
         Ok(mirror)
     }
 
-    /// Applies the old store's changes to the new store, and completes when the new store has the mark.
+    /// Applies the old store's changes to the new store. Completes when the new store has the *mark*, the last write that is copied.
     pub async fn follow(&self) -> Result<()> {
         let mut revision = self.store.view().revision;
         loop {
@@ -202,8 +202,8 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    /// Fails if another program wrote a key after `revision`, from which on all controllers made their clients wait. That program
-    /// would keep using the old store after the switch.
+    /// Fails if another program has written a key after `revision`. From that revision on, all controllers made their own clients
+    /// wait. Such a program would keep using the old store after the switch.
     pub async fn refuse_writers(&self, mut revision: i64) -> Result<()> {
         let newest = self.old.revision().await?;
         let mut replies = self.old.watch(revision + 1).await?;

@@ -1,7 +1,8 @@
-//! Ends a move on one controller: finds out whether the switch has happened, and continues with the old store or the new one.
+//! Ends a move on one controller: finds out whether the cluster has switched, and continues with the old store or the new one.
 //!
-//! The record in the old store decides. But the old store stops after a switch, so the new store's record also shows the decision,
-//! for a controller that has missed it. `recovery` asks both stores in the same way when a controller starts.
+//! The move record in the old store decides this. But the old store stops after a switch. A controller that has missed the switch
+//! can therefore also read the decision from the record in the new store. `recovery` asks both stores in the same way when a
+//! controller starts.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -25,8 +26,8 @@ use crate::os::fault;
 
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 const SHOWN_AFTER: Duration = Duration::from_secs(5);
-/// Time limit for fencing (blocking all writes to) an old store on a server, which keeps running after the move. This matters less
-/// for a raft group, because its members stop and their files are renamed.
+/// Time limit for fencing (blocking all writes to) an old store on a server, which keeps running after the move. Fencing matters
+/// less for a raft group, because its members stop and their files are renamed.
 const FENCE_SERVER_WITHIN: Duration = Duration::from_secs(60);
 /// Time for the first attempt to fence the old store. It is short, because the clients are waiting.
 const FENCE_WITHIN: Duration = Duration::from_millis(500);
@@ -34,11 +35,13 @@ const FENCE_WITHIN: Duration = Duration::from_millis(500);
 const TURN_WITHIN: Duration = Duration::from_secs(20);
 
 impl Keeper {
-    /// Continues with the store that the move `id` has decided on. A move that is still in flight is ended with `reason`.
+    /// Continues with the old or the new store, depending on the result of the move `id`. If that move is still in flight, it is
+    /// ended as failed, with `reason`.
     pub(super) async fn conclude(&mut self, id: u64, reason: String) -> Result<()> {
         let switch = Moves::read(&self.site.paths)?.switch;
         if switch.is_none() {
-            // Tell the other controllers first, but wait only briefly: the copy may have filled the old store's disk.
+            // Tell the other controllers first that the move has ended. Wait only briefly for that write, because the copy may have
+            // filled the old store's disk.
             timeout(super::LOOK_AGAIN_AFTER, Board::of(self.store.channel()).end(id, reason.clone()))
                 .await
                 .ok();
@@ -50,7 +53,8 @@ impl Keeper {
             () = ask_new(&self.site, self.new.open.as_ref(), switch.as_ref()) => true,
         };
         let Some(switch) = switch.filter(|_| has_switched) else {
-            // If the cluster has switched without this controller, serve nothing. The controller stops at its next read of the record.
+            // If the cluster has switched without this controller, serve no clients. The controller stops when it next reads the
+            // move record.
             if !has_switched {
                 self.store.serve(&mut self.socket)?;
             }
@@ -119,7 +123,7 @@ impl Keeper {
     }
 }
 
-/// Ends the move unless it has switched, and returns whether it has.
+/// Ends the move as failed, unless the cluster has already switched to the new store. Returns true if the cluster has switched.
 pub(super) async fn ask_old(old: &Store, id: u64, reason: &str) -> bool {
     let board = Board::of(old.channel());
     let Some(record) = until_ok(|| board.end(id, reason.to_owned())).await else { return false };
@@ -133,14 +137,15 @@ pub(super) async fn ask_old(old: &Store, id: u64, reason: &str) -> bool {
 pub(super) async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
     let Some(switch) = switch else { return pending().await };
     let database = switch.target.datastore(&site.spec.storage, &site.paths).ok().as_ref().and_then(database);
-    let mut failures = FailureLog::new("cannot ask the new store whether the move has switched");
+    let mut failures = FailureLog::new("cannot ask the new store whether the cluster has switched to it");
     let waiting = Reporter::new("datastore");
     let begun = Instant::now();
     loop {
         if begun.elapsed() > SHOWN_AFTER {
             waiting.report(
                 Severity::NotReady,
-                "was being moved, and neither the old store nor the new one has confirmed whether the move has switched",
+                "was being moved, and it is not known whether the cluster has switched to the new storage. Neither the old nor the \
+                 new storage has confirmed the result",
                 "start the other controllers, and the servers of both stores",
             );
         }
@@ -180,7 +185,7 @@ async fn fence(old: &Store, limit: Duration) -> bool {
 pub(super) async fn fence_server(old: &Store) {
     if !fence(old, FENCE_SERVER_WITHIN).await {
         tracing::warn!(
-            "the old store is unreachable, so it may still accept writes: keep programs other than this k0s from using it"
+            "the old store is unreachable, so it may still accept writes: make sure that no other program uses the old store"
         );
     }
 }

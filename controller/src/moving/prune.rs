@@ -46,7 +46,7 @@ impl fmt::Display for Reason {
                 "the database has changed since the move, so another controller or cluster may be using it. If it is unused, drop it yourself"
             }
             Reason::LastCopy => {
-                "the datastore in use does not continue this data, so this may be the last copy. Remove it yourself if you do not need it"
+                "the current datastore was not made from this data, so this may be the last copy. Remove it yourself if you do not need it"
             }
         })
     }
@@ -59,12 +59,14 @@ pub async fn run(
     mode: Mode,
     mut report: impl FnMut(Outcome) -> Result<()>,
 ) -> Result<()> {
-    // Read `datastore.moves` before checking for a move in flight, so that it cannot list the target of a move that begins later.
+    // Read `datastore.moves` before checking for a move in flight. In this order, the list of unused data cannot contain the
+    // target of a move that begins after the check.
     let Moves { unused, switch, last, .. } = Moves::read(paths)?;
     board.refuse_in_flight().await?;
     ensure!(switch.is_none(), "this controller has not finished its move: see `k0s status`");
     let seen = board.read().await?;
-    // The record of a move is never deleted. A store without one began empty, or was restored from an older backup.
+    // The record of a move is never deleted. So a store without such a record either began empty, or was restored from a backup
+    // that is older than every move.
     let predates_moves = seen.record.is_none();
 
     let retired = files::retired(paths)?;

@@ -1,7 +1,8 @@
-//! Starts a controller that has missed a switch, because it was killed while its clients waited or was down during the move.
+//! Starts a controller that has missed the switch to the new store. Either it was killed while its clients waited for the switch,
+//! or it was down during the move.
 //!
-//! Invariant: `k0s.yaml` may name the old storage or the new one, because the operator is told to change it. The `Switch` saved
-//! in `datastore.moves` says which store is which. `Keeper::start` calls this before any client is served.
+//! Invariant: `k0s.yaml` may name the old storage or the new one, because the operator is told to change that file. The `Switch`
+//! saved in `datastore.moves` says which store is which. `Keeper::start` calls this before any client is served.
 
 use std::future::pending;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::datastore::store::Store;
 use crate::datastore::{DatastoreError, existing};
 use crate::operation::move_record::{Board, MoveRecord, MoveState, database};
 
-/// Time for the other controllers to record in the new store a switch that has just happened.
+/// If a switch has just happened, the other controllers get this much time to record it in the new store.
 const ARRIVAL_WITHIN: Duration = Duration::from_secs(5);
 /// If the old store does not answer for this long, a start continues with the new database that `k0s.yaml` names. The start still
 /// refuses an unfinished copy in that database, unless the operator has chosen to use the copy.
@@ -36,7 +37,7 @@ enum Answer {
     Unknown,
 }
 
-/// Waits for the outcome of a switch that was in flight. Afterwards `site` has the storage to open.
+/// If a switch to a new store was in flight, waits for its outcome. Afterwards `site` names the storage that must be opened.
 pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
     let Some(switch) = Moves::read(&site.paths)?.switch else { return Ok(()) };
     let mut answer = Answer::Unknown;
@@ -44,12 +45,12 @@ pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
         let is_target_local = site.is_local()?;
         let configured = std::mem::replace(&mut site.spec.storage, old);
         answer = ask(site, etcd, &switch, (!is_target_local).then_some(OLD_STORE_WITHIN)).await?;
-        // A start can convert between raft and SQLite by itself. For any other pair of storages, fail and keep the saved switch,
-        // so that every later start fails in the same way.
+        // At startup, k0s can convert between raft and SQLite by itself. For any other pair of storages, return an error. Keep the
+        // saved `Switch`, so that every later start fails in the same way.
         if answer == Answer::Stayed && !(is_target_local && site.is_local()?) {
             bail!(
-                "k0s.yaml names the target of a move that ended before its switch, so this controller's data is still in {}: configure \
-                 that storage again, start k0s, and repeat `k0s datastore move`",
+                "k0s.yaml names the new storage, but the move ended before the cluster switched to it. This controller's data is \
+                 still in {}: configure that storage again, start k0s, and repeat `k0s datastore move`",
                 site.place()?
             );
         }
@@ -66,7 +67,7 @@ pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
     files::complete_switch(&site.paths)
 }
 
-/// The old storage of the switch, if the configuration already names the new storage instead.
+/// Returns the storage from before the switch, if the configuration already names the new storage.
 fn replaced_storage(site: &Site, switch: &Switch) -> Result<Option<Storage>> {
     let Site { paths, spec, .. } = site;
     let Some(storage) = switch.source.as_ref().map(|source| source.applied_to(&spec.storage)) else {
@@ -95,8 +96,8 @@ async fn ask(
     }
     let reason = format!("{} has restarted during the move", site.name());
     let was_local = site.is_local()?;
-    // Open a local old store now. An old store on a server may be gone permanently, so it is opened below, concurrently with the
-    // question to the new store.
+    // If the old store is on the local disk, open it now. An old store on a server may be gone permanently, so it is opened
+    // below, while the new store is being asked.
     if was_local {
         old = Some(site.open(None, SqlHealth::default(), etcd).await?);
     }

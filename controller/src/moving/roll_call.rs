@@ -22,8 +22,8 @@ pub enum Interruption {
     #[error("{0} has been silent for {SILENT_MAX:?}")]
     Silent(String),
     #[error(
-        "the cluster has the controllers {}, but answers came from {}. Each must run this release of k0s; remove a member that is gone \
-         with `k0s etcd leave --peer-address`",
+        "the cluster has the controllers {}, but answers came from {}. Each controller must run this release of k0s. If a member is \
+         gone, remove it with `k0s etcd leave --peer-address`",
         expected.join(", "),
         heard.join(", ")
     )]

@@ -84,7 +84,7 @@ pub async fn run(request: Request<'_>) -> Result<Outcome> {
     let moves = Moves::read(paths)?;
     let (None, Some(undone)) = (&moves.switch, moves.last) else {
         bail!(
-            "this controller has not finished its move: start k0s, which finds out whether the move has switched"
+            "this controller has not finished its move: start k0s, which finds out whether the cluster has switched to the new storage"
         );
     };
     let old = OldData::find(&moves, paths).await?;
@@ -97,7 +97,7 @@ pub async fn run(request: Request<'_>) -> Result<Outcome> {
     ensure!(
         request.is_forced || old.record.controllers.len() == 1 || old.record.leader == own_name,
         "only one controller may roll back, or the cluster would split in two. Run this command on {}, which led the \
-         move, and then `k0s restore --rejoin` here. Only if no other controller has rolled back or will do so, add --force",
+         move, and then `k0s restore --rejoin` here. Add --force only if no other controller has rolled back or will do so",
         old.record.leader
     );
     let rollback = Rollback {
@@ -178,7 +178,7 @@ async fn stage(old: OldData, rollback: &Rollback, paths: &Paths) -> Result<u64> 
     Ok(cluster_id)
 }
 
-/// A move record that describes the rollback. `state` differs between the store that is left and the one that continues.
+/// A move record that describes the rollback. The abandoned store and the store that continues each get a different `state`.
 fn record_of(rollback: &Rollback, state: MoveState, paths: &Paths) -> Result<MoveRecord> {
     let target = rollback.storage.clone();
     Ok(MoveRecord {
@@ -230,8 +230,8 @@ pub(super) fn offer(error: anyhow::Error, paths: &Paths) -> anyhow::Error {
         return error;
     }
     anyhow!(
-        "{}. The old data from before the last move still exists: if the new store is permanently lost, `k0s datastore rollback` \
-         rolls back to the old data, without the later writes",
+        "{}. The old data from before the last move still exists. If the new store is permanently lost, `k0s datastore rollback` \
+         rolls back to the old data, and all writes since the move are lost",
         with_causes(&*error)
     )
 }

@@ -33,7 +33,7 @@ pub struct Site {
     pub accounts: Accounts,
     /// The configuration, with the storage that is actually in use.
     pub spec: ClusterSpec,
-    /// The location of the store that the configuration names. `None` if the cluster had left that store before this start.
+    /// The location of the store that the configuration names. `None` if the cluster had moved away from that store before k0s started.
     pub configured: Option<String>,
     /// No other controller may share the datastore.
     pub is_single: bool,

@@ -16,7 +16,8 @@ use crate::operation::turns;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 const READ_EVERY: Duration = Duration::from_millis(100);
-/// The interval between two reads of the reports while the clients wait for the switch, and shortly before that.
+/// The interval between two reads of the controllers' reports. It applies shortly before the switch to the new store, and while
+/// the clients wait for that switch.
 const READ_URGENTLY_EVERY: Duration = Duration::from_millis(10);
 
 type Reports = BTreeMap<String, Report>;
@@ -77,7 +78,8 @@ impl Team<'_> {
         .await;
     }
 
-    /// Waits for this controller's turn for a step that restarts something. No controller is skipped: a silent one ends the move.
+    /// Waits until it is this controller's turn to take a step that restarts something. No controller is skipped. If a controller
+    /// stops reporting, the move fails.
     pub async fn turn(&self, step: Step) {
         self.until(|all| {
             turns::next(decide::queue(all, step, &self.name)).holder().filter(|name| *name == self.name)
@@ -85,7 +87,7 @@ impl Team<'_> {
         .await;
     }
 
-    /// Waits until the controllers whose names `is_meant` accepts have taken `step`.
+    /// Waits until the selected controllers have taken `step`. `is_meant` selects the controllers by name.
     pub async fn after(&self, step: Step, is_meant: impl Fn(&String) -> bool) {
         self.until(|all| {
             all.iter().all(|(name, report)| !is_meant(name) || report.step >= step).then_some(())

@@ -329,7 +329,7 @@ fn joined_machine() -> Machine {
     machine
 }
 
-/// A controller of an external etcd that was killed while it held its clients for the switch to this database.
+/// A controller that used an external etcd. It was killed while its clients were waiting for the switch to `database`.
 async fn machine_killed_in_the_switch(database: &Target) -> Machine {
     let machine = machine_that_used(ETCD);
     let id = MoveRecord::in_database(&options(database)).await.unwrap().unwrap().id;
@@ -385,7 +385,7 @@ async fn no_controller_starts_on_the_copy_of_a_failed_move_until_the_operator_ch
     let text = refusal(&of_database, &database).await;
     let remedy = text.split('`').find(|part| part.starts_with("touch")).unwrap();
     assert!(std::process::Command::new("sh").args(["-c", remedy]).status().unwrap().success());
-    // The record is `Failed` after the first start. It is also `Failed` in a copy on which `+k0s.101` has started.
+    // The move record has the state `Failed` after the first start. It also has that state if `+k0s.101` has started on the copy.
     for machine in [&of_database, &of_database, &of_etcd, &joined, &killed] {
         serves(machine, &database).await;
     }

@@ -19,14 +19,14 @@ pub struct Baseline {
     pub nodes: Vec<String>,
     /// The machines on which not all probes could run.
     pub silent: Vec<String>,
-    /// Every machine has reported at least the kinds of problems that the k0s release with this number can detect.
+    /// A k0s release number. Every machine has checked itself for at least the kinds of problems that this release can detect.
     /// `+k0s.101` does not write this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detects: Option<u32>,
 }
 
-/// True if the failure `now` counts against the new release. If its machine has no baseline, the failure counts only if
-/// `is_vital` says so. A failure never counts if the check before the upgrade could not have found it.
+/// True if the failure `now` counts against the new release. If the failure's machine was not checked before the upgrade, the
+/// failure counts only if `is_vital` says so. A failure never counts if the check before the upgrade could not have found it.
 pub fn counts(baseline: Option<&Baseline>, now: &Failed) -> bool {
     let detects = baseline.and_then(|baseline| baseline.detects);
     if now.detected_by > detects.map_or(DetectedBy::All, DetectedBy::Since) {
@@ -60,7 +60,7 @@ fn explains(before: &Failed, now: &Failed) -> bool {
         // If a probe failed before the upgrade, the probes that depend on it did not run. So their failures do not count either.
         Probe::Write => is_alike || !is_vital(now),
         Probe::Pod | Probe::Api if now.concerns(&before.subject) => true,
-        // The node need not match exactly: a drain moves pods, and each check pairs the nodes differently.
+        // The node need not match exactly: a drain moves pods, and each run of the check probes different pairs of nodes.
         Probe::SystemPods => is_alike,
         // Ignore the machine here. Some problems, such as failed backups, are reported by the controller that holds a lease, and
         // a restart moves that lease to another controller.

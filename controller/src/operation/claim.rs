@@ -1,8 +1,9 @@
 //! Announces an operation that is about to begin. The announcement (*claim*) lasts while the operation reads the records of the
 //! other operations and writes its own record.
 //!
-//! A claim is a Lease in `kube-system`, so it works on every storage. Invariant: of two operations, the one with the later claim
-//! sees the earlier claim or the record that followed it, and yields. Claims are ordered by their writes, not by any clock.
+//! A claim is a Lease in `kube-system`, so it works on every storage. Invariant: if two operations begin together, the operation
+//! with the later claim gives way. It sees either the other operation's claim, or the record that replaced that claim. Claims are
+//! ordered by their writes, not by any clock.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -31,7 +32,7 @@ const CLAIM: &str = "k0s.k0sproject.io/operation";
 struct Content {
     operation: Operation,
     controller: IpAddr,
-    /// The claim's first resource version. A renewal changes the Lease's resource version, so it saves the first version here.
+    /// The first resource version of the claim's Lease. It is saved here, because each renewal changes the Lease's resource version.
     #[serde(default)]
     order: Option<u64>,
 }
@@ -90,7 +91,8 @@ pub async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
     api::list(leases, ListParams::default().labels(CLAIM), |lease| lease).await
 }
 
-/// The operations whose claims were written before the claim with the order `own`. If `own` is `None`, all claims count.
+/// Returns the operations that announced themselves before this one. `own` is the position of this operation's claim in the order
+/// of writes. If `own` is `None`, all claims count.
 pub fn earlier(claims: &[Lease], own: Option<u64>, now: Timestamp) -> Vec<InFlight> {
     let beginning = |lease: &Lease| {
         let Content { operation, controller, order } = api::annotation(&lease.metadata, CLAIM)?;
@@ -100,7 +102,7 @@ pub fn earlier(claims: &[Lease], own: Option<u64>, now: Timestamp) -> Vec<InFlig
             operation,
             progress: format!("it is just beginning on the controller {controller}"),
             remedy: format!(
-                "if its command no longer runs, cancel it with `k0s kubectl delete lease -n {SYSTEM} {}`",
+                "if the command that began the operation no longer runs, cancel the operation with `k0s kubectl delete lease -n {SYSTEM} {}`",
                 lease.name_any()
             ),
             restarts: restarts.then_some(Restarted { address: Some(controller) }),

@@ -114,7 +114,8 @@ impl Records {
     /// Recognises a rollback of the cluster by the ControlNodes alone. The controllers roll back after the workers.
     fn cluster_rollback(&self, plan: Option<&InFlight>) -> Option<InFlight> {
         let has_upgrade = |node: &&ControlNode| {
-            // An earlier release does not update the annotation, so ignore the annotation unless it names the machine's running release.
+            // An earlier release does not update the release annotation. So ignore the annotation unless it names the release that the
+            // machine runs now.
             let told =
                 MachineRelease::of(&node.metadata).0.filter(|told| told.runs == node.status.k0s_version);
             told.is_some_and(|told| self.rollout.covers(&told.upgrade))
@@ -147,13 +148,15 @@ impl Records {
         let record = self.own_upgrade.as_ref().filter(|record| record.state == UpgradeState::Trial)?;
         Some(InFlight {
             operation: Operation::Upgrade,
-            progress: format!("this controller is trying {}", record.to),
-            remedy: "wait for the end of the trial, or cancel it with `k0s upgrade --rollback`".to_owned(),
+            progress: format!("this controller is trying the new release {}", record.to),
+            remedy: "wait for the end of the trial, or cancel the upgrade with `k0s upgrade --rollback`"
+                .to_owned(),
             restarts: Some(Restarted { address: self.own }),
         })
     }
 
-    /// The upgrade trials of other controllers. A controller gives up its lease while it restarts, so leases without a holder count too.
+    /// Returns the upgrade trials that run on other controllers. Leases without a holder count too, because a controller gives up
+    /// its lease while it restarts.
     fn other_trials(&self) -> impl Iterator<Item = InFlight> {
         self.leases.iter().filter_map(|lease| {
             lease.annotations().get(ON_TRIAL).filter(|value| *value == "true")?;
@@ -196,12 +199,14 @@ impl Records {
 pub fn rotation(record: &RotationRecord) -> Option<InFlight> {
     let remedy = match record.phase {
         Phase::Done => return None,
-        Phase::Trust => "follow it with `k0s certificate status`, or cancel it with `k0s certificate cancel`",
+        Phase::Trust => {
+            "follow the rotation with `k0s certificate status`, or cancel it with `k0s certificate cancel`"
+        }
         Phase::Issue | Phase::Renew if record.keys.is_empty() => {
             "the rotation finishes by itself, and `k0s certificate rotate` waits until it has finished"
         }
         Phase::Issue | Phase::Renew => {
-            "when `k0s certificate status` shows the phase Waiting, finish it with `k0s certificate drop-old`"
+            "when `k0s certificate status` shows the phase Waiting, finish the rotation with `k0s certificate drop-old`"
         }
         Phase::Waiting => "finish it with `k0s certificate drop-old`",
         Phase::Drop => {

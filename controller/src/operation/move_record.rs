@@ -1,6 +1,8 @@
-//! The record of a move and each controller's report, shared as JSON under keys that the Kubernetes API does not show.
+//! The record of a datastore move, and each controller's progress report. They are JSON, under datastore keys that the Kubernetes
+//! API does not show.
 //!
-//! A move copies these keys like all others, so the new store has the record up to the *mark*, the write of `MoveState::Marked`.
+//! A move copies these keys like all others. The last copied write (the *mark*) sets the state `MoveState::Marked`, so the new
+//! store has the record up to that state.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -96,7 +98,7 @@ pub struct Report {
     /// Set by the leader: true if the target database may hold a copy of the data. That copy remains if the move fails.
     #[serde(default)]
     pub leaves_copy: bool,
-    /// The hash of the member's data when the move began. `+k0s.101` reports neither this field nor the following ones.
+    /// The hash that the member's data had when the move began. `+k0s.101` reports neither this field nor the following ones.
     pub hash: Option<DataHash>,
     /// The size of the largest request that the controller accepts in the new store.
     pub request_bytes_max: Option<usize>,
@@ -251,8 +253,8 @@ impl Board {
         Ok(())
     }
 
-    /// Stops waiting for the machine at `address` to change to the new store of the last move. Returns the machine's name if the
-    /// move was waiting for it.
+    /// Makes the last move stop waiting for the machine at `address`, which has not changed to the new store. Returns the machine's
+    /// name if the move was waiting for it.
     pub async fn forget(&self, address: &str) -> Result<Option<String>> {
         let Seen { record, reports, .. } = self.read().await?;
         let has_switched = record.is_some_and(|record| record.state == MoveState::Arrived);
@@ -291,7 +293,10 @@ pub async fn forget_member(members: &Members, removed: &Member) {
     if let Err(error) =
         Board::of(client::channel(members.socket().to_owned())).forget(removed.address()).await
     {
-        tracing::warn!("the last move of the datastore may still wait for {}: {error:#}", removed.name);
+        tracing::warn!(
+            "the last move of the datastore may still wait for the removed member {}: {error:#}",
+            removed.name
+        );
     }
 }
 

@@ -1,8 +1,9 @@
 //! Lets a long operation begin if the `gate` allows it. This module announces the operation with a claim, reads the other
 //! operations' records, and then lets the operation write its own record.
 //!
-//! Invariant: of two conflicting operations that begin at the same instant, the one with the later claim is refused. The commands
-//! of `+k0s.101` write no claim, so a record in the datastore is also written only if the other records there are unchanged.
+//! Invariant: if two conflicting operations begin at the same instant, the one with the later claim is refused. The commands
+//! of `+k0s.101` write no claim. To exclude them too, an operation writes its record to the datastore only if the other records
+//! there are unchanged.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ pub async fn with<T, F: Future<Output = T>>(
     let pass = async {
         let permit =
             decide_after_earlier_claims(surveyor, wanted, claim.as_ref().ok().and_then(Claim::order)).await?;
-        // Go ahead even without a claim: the operation may be the fix for a datastore that refuses writes.
+        // Go ahead even if the claim (the Lease that announces the operation) could not be written. The operation may be the fix
+        // for a datastore that refuses writes.
         if let Some(reason) = permit.unread.as_ref().or(claim.as_ref().err()) {
             tracing::warn!(
                 "going ahead without making sure that no other operation is in flight, because {reason}"
@@ -66,7 +68,8 @@ pub async fn with<T, F: Future<Output = T>>(
     passed
 }
 
-/// Asks the gate without a claim: for a dry run, or to refuse before long preparations.
+/// Checks whether the operation may begin, without announcing it by a claim. This is for a dry run, or to refuse an operation
+/// before long preparations.
 pub async fn check(surveyor: &Surveyor, wanted: impl Into<Wanted>) -> Result<(), GateError> {
     decide(wanted.into(), surveyor.read(ANSWER_WITHIN).await).map(drop)
 }
@@ -80,8 +83,8 @@ async fn write_claim(surveyor: &Surveyor, operation: Operation) -> Result<Claim,
     })
 }
 
-/// Waits until the earlier claims of conflicting operations have ended, and then decides. A claim ends soon: when its operation
-/// is refused, or has written its record. Only then is it known whether that operation runs.
+/// Waits until conflicting operations that were announced earlier have given up their claims, and then decides. An operation
+/// gives up its claim soon: when it is refused, or when it has written its record. Only then is it known whether it runs.
 async fn decide_after_earlier_claims(
     surveyor: &Surveyor,
     wanted: Wanted,
@@ -116,7 +119,8 @@ fn decide(wanted: Wanted, Survey { running, unread, unchanged, .. }: Survey) -> 
     }
 }
 
-/// True for operations that concern only one machine or that save the data. They must also work if the cluster does not answer.
+/// True for operations that concern only one machine or that save the data. These operations must work even if the cluster does
+/// not answer.
 fn may_be_the_repair(operation: Operation) -> bool {
     match operation {
         Operation::Upgrade | Operation::Rollback | Operation::Export | Operation::Join | Operation::Leave => {

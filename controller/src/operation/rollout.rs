@@ -21,13 +21,14 @@ pub const SYSTEM: &str = "kube-system";
 pub const KEY: &str = "record";
 /// Size limit of the record when it is created. A ConfigMap holds 1 MiB, and the rest is left for fields that are filled in later.
 const BYTES_MAX: usize = 960 * 1024;
-/// The number of nodes that a baseline keeps if the record has no room for all nodes.
+/// If the record is too large, its baseline (the result of `k0s check` before the upgrade) keeps only this many nodes.
 const SAMPLE_NODES: usize = 500;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     Running,
-    /// Each machine that has installed one of the record's `upgrades` rolls back, even if it is powered on much later.
+    /// The upgrade is being rolled back. This applies to every machine that has installed one of the record's `upgrades`, even to a
+    /// machine that is powered on much later.
     #[serde(rename = "Withdrawn")]
     RollingBack,
     /// The machines keep the releases that they run.
@@ -40,16 +41,16 @@ pub enum Stage {
 #[serde(default, rename_all = "camelCase")]
 pub struct Rollout {
     pub stage: Stage,
-    /// Identifies the Plan's attempt.
+    /// Identifies this attempt to carry out the Plan.
     pub attempt: String,
-    /// Prefixes of the upgrade ids in the machines' own upgrade records.
+    /// The upgrades that this record covers. Each entry is a prefix of the ids that the machines store in their own upgrade records.
     pub upgrades: Vec<String>,
     /// The release of the last k0s binary that the Plan installs.
     pub to: String,
     /// Names of the Plan's targets.
     pub machines: Vec<String>,
     pub baseline: Baseline,
-    /// The generations of the add-ons at the time of the baseline.
+    /// The `metadata.generation` of each add-on when the cluster was checked before the upgrade.
     pub add_ons: std::collections::BTreeMap<String, i64>,
     /// True if the Plan was paused when its checks ran. The checks are then repeated when the Plan resumes.
     pub was_paused: bool,
@@ -132,7 +133,7 @@ impl Rollout {
         self.stage == Stage::RollingBack && self.covers(id)
     }
 
-    /// The baseline for the trial with this id.
+    /// Returns the result of `k0s check` from before the upgrade, if the upgrade `id` belongs to this rollout and the rollout is running.
     pub fn baseline_of(self, id: &str) -> Option<Baseline> {
         (self.stage == Stage::Running && self.covers(id)).then_some(self.baseline)
     }

@@ -55,11 +55,12 @@ pub struct RotationRecord {
     pub phase: Phase,
     /// Fingerprints of the new keys. Empty if only leaf certificates are replaced.
     pub keys: BTreeMap<Key, String>,
-    /// Fingerprints of the keys that are being replaced. The phase `Drop` moves them to `dropped`, which has all keys ever removed.
+    /// Fingerprints of the keys that are being replaced. The phase `Drop` moves them to `dropped`, which lists every key that a
+    /// rotation has ever removed.
     old: BTreeSet<String>,
     dropped: BTreeSet<String>,
-    /// The cancelled rotations, which remove their new keys instead of the old ones. All cancelled rotations are listed, because a
-    /// controller may have been powered off since any of them.
+    /// The cancelled rotations. A cancelled rotation removes its new keys instead of the old ones. All of them are listed, because
+    /// a controller that was powered off may have missed any of the cancellations.
     cancelled: Vec<Id>,
     /// The new keys and certificates in hex, encrypted with the old `ca.key` and `sa.key`. The phase `Drop` clears this field.
     sealed: String,
@@ -72,8 +73,8 @@ pub struct RotationRecord {
     pub pod: Option<Replaced>,
     /// The time at which the phase `Renew` began. Pods that were created earlier have started with the old keys.
     pub issued_at: i64,
-    /// True while the leader replaces the system pods because the CA was renewed or replaced without a rotation. `issued_at` is 0
-    /// until newly created pods receive the changed CA.
+    /// True while the leader replaces the system pods because the CA was renewed or replaced without a rotation. In that case,
+    /// `issued_at` stays 0 until newly created pods receive the changed CA.
     pub has_outdated_pods: bool,
     /// True until a scheduled backup contains the current keys.
     pub lacks_archive: bool,
@@ -145,8 +146,8 @@ impl RotationRecord {
         }
     }
 
-    /// Cancels the rotation, which must be in the phase `Trust`. The controller whose turn it is keeps the turn, because there
-    /// might be no leader left to hand out a new one.
+    /// Cancels the rotation, which must be in the phase `Trust`. If it is a controller's turn, that controller keeps its turn,
+    /// because there might be no leader left that could give out the next turn.
     pub fn cancel(&mut self) {
         let turn = self.controller.take();
         self.cancelled.push(self.id);
@@ -179,7 +180,7 @@ impl RotationRecord {
         has_work.then(|| format!("{}-{:08x}-{stage:?}", self.id.number, self.id.random))
     }
 
-    /// The record that was last applied to `dir`, if that record is ahead of this one.
+    /// Returns the rotation record that was last applied to the key files in `dir`, if that record is further advanced than `self`.
     pub fn overtaken_in(&self, dir: &Path) -> Option<RotationRecord> {
         let applied: RotationRecord = serde_json::from_slice(&fs::read(dir.join(APPLIED)).ok()?).ok()?;
         let is_further = applied.id.number > self.id.number
@@ -207,8 +208,8 @@ impl RotationRecord {
             Some(earlier) if earlier.id.number < self.id.number => {
                 earlier.advance(dir, Stage::Drop).map_err(failed)?
             }
-            // The datastore was set back to a time before the rotation in this controller's journal. Both the old and the new keys
-            // stay trusted.
+            // The datastore was set back to a time before the rotation that this controller's journal describes. Both the old and
+            // the new keys stay trusted.
             Some(_) => Journal::remove(dir).map_err(failed)?,
             None => {}
         }
@@ -234,7 +235,8 @@ impl RotationRecord {
         let is_dropped = |kind: &Key| in_use(dir, *kind).is_some_and(|key| self.dropped.contains(&key));
         let Some((_, file)) = Key::ALL.into_iter().find(is_dropped).map(Key::files) else { return Ok(()) };
         let message = format!(
-            "the cluster has dropped the key in pki/{file}: copy pki from another controller or restore a later archive, and restart k0s. \
+            "the cluster has dropped the key in pki/{file} in a key rotation. Copy pki from another controller or restore a later \
+             backup, and restart k0s. \
              To use this key again, set {ACCEPT}=1"
         );
         Err(io::Error::new(io::ErrorKind::InvalidData, message))

@@ -45,7 +45,7 @@ pub struct Surveyor {
 pub struct Survey {
     /// The operations that have written their records.
     pub running: Vec<InFlight>,
-    /// The operations that have only a claim so far.
+    /// The operations that have announced themselves with a claim (a Lease), but have not written their records yet.
     pub beginning: Vec<InFlight>,
     /// The error of the first record that could not be read.
     pub unread: Option<String>,
@@ -70,11 +70,13 @@ impl Surveyor {
         self.read_before(None, limit).await
     }
 
-    /// Like `read`, but considers only the claims that were written before the claim with the order `own`.
+    /// Like `read`, but ignores operations that were announced after this one. `own` is the position of this operation's claim in
+    /// the order of writes.
     pub(super) async fn read_before(&self, own: Option<u64>, limit: Duration) -> Survey {
         let client = self.client();
-        // Read the claims first, because a claim is deleted only after its operation's record was written. Reading them may take
-        // only half of the time limit. If the API server does not answer, the rest is left for the records in the datastore.
+        // Read the claims (announcements of operations) first, because a claim is deleted only after its operation's record was
+        // written. Reading the claims may take only half of the time limit. So if the API server does not answer, time is left to
+        // read the records in the datastore.
         let begun = Instant::now();
         let claims = answer(begun + limit / 2, API, async {
             claim::list(&Api::namespaced(client.clone()?, SYSTEM)).await.map_err(|error| api::reason(&error))
@@ -84,7 +86,8 @@ impl Surveyor {
         let socket = self.paths.datastore_socket();
         let board = Board::of(client::channel(socket.clone()));
         let members = Members::of(&socket);
-        // k0s neither manages the members of an external etcd nor exports it, and may be denied access to the move's key there.
+        // With an external etcd, k0s does not manage members and does not export. It may also be denied access to the key of the
+        // move record there.
         let is_external = self.rotation.needs_api();
         let (of_api, rotation, moving, group) = tokio::join!(
             answer(end, API, async { in_api(&client.clone()?).await.map_err(|error| api::reason(&error)) }),
@@ -153,8 +156,8 @@ async fn answer<T, E: Display>(
     }
 }
 
-/// Reads the Plan, then the rollout (the ConfigMap `k0s-upgrade`), then the machines. The order matters: each of them begins the
-/// work that the next one records.
+/// Reads the Plan, then the rollout (the ConfigMap `k0s-upgrade`), then the machines. The order matters, because an upgrade
+/// proceeds in the same order: a Plan leads to a rollout, and a rollout to changes on the machines.
 async fn in_api(client: &Client) -> kube::Result<Records> {
     let plan = api::optional(Plan::api(client).get(plan::NAME).await)?;
     let rollout = Rollout::read(client).await?;

@@ -49,7 +49,7 @@ pub(crate) fn make_directory(paths: &Paths) -> Result<(), FileError> {
 }
 
 impl UpgradeRecord {
-    /// Also returns `None` for a record that is damaged or belongs to another user, so that the installed binary runs.
+    /// Reads the record. Also returns `None` if the file is damaged or belongs to another user, so that the installed binary runs.
     pub fn read(paths: &Paths) -> Result<Option<UpgradeRecord>, FileError> {
         let file = file(paths);
         match fs::read(&file) {

@@ -90,7 +90,7 @@ impl Accounts {
             let uid = rustix::process::geteuid().as_raw();
             let data_dir = data_dir.display();
             tracing::info!(
-                "not root: every component runs as uid {uid}, and everything is kept below {data_dir}"
+                "k0s is not root: every component runs as uid {uid}, and everything is kept below {data_dir}"
             );
         }
         if !self.missing.is_empty() {

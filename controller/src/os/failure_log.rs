@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use worker::host::timed::RepeatedFailure;
 
-/// A failure that lasts less than this is normal while a server restarts, and is logged only at debug level.
+/// Failures that last less than this time are logged only at debug level, because they are normal while a server restarts.
 const QUIET_FOR: Duration = Duration::from_secs(10);
 const REPEAT_EVERY: Duration = Duration::from_secs(300);
 

@@ -1,8 +1,8 @@
-//! The keys that all controllers of a cluster share: the cluster's CA, the CA of front proxies, the service-account key, and the
-//! CA of the datastore's members.
+//! The keys that all controllers of a cluster share: the cluster's CA, the front-proxy CA, the service-account key, and the CA
+//! that signs the certificates of datastore members. Together they are called the *authorities*.
 //!
-//! Invariant: only the first controller creates them. A controller that joins imports them and never creates one by
-//! itself, not even after an import that was interrupted. They are never replaced here.
+//! Invariant: only the first controller creates these keys. A controller that joins imports them. It never creates one by
+//! itself, not even after an import that was interrupted. This module never replaces them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::{CERTIFICATE_MODE, DIRECTORY_MODE, PairFiles, PairOwners, PkiError, R
 use crate::config::release;
 use crate::os::accounts::{Account, Accounts};
 
-/// Marks a PKI directory whose authorities came from another controller.
+/// A file that marks a PKI directory whose CAs and service-account key came from another controller.
 pub const IMPORTED: &str = ".imported";
 
 struct AuthorityFile {
@@ -45,7 +45,7 @@ const SERVICE_ACCOUNT_PUBLIC_KEY: &str = "sa.pub";
 /// The names of the shared keys' files at the top of `pki`, without their extensions.
 pub const NAMES: [&str; 3] = [CLUSTER_CA.name, FRONT_PROXY_CA.name, "sa"];
 
-/// Origin of the authorities that this controller does not have yet.
+/// Says where this controller gets the CAs and the service-account key, if it does not have them yet.
 #[derive(Debug)]
 pub enum Authorities {
     /// Create the authorities, because this is the first controller of its cluster.
@@ -97,7 +97,7 @@ impl Authorities {
     }
 }
 
-/// Creates the missing keys. Their certificates are made afterwards, which also completes an interrupted start.
+/// Creates the missing keys. Their certificates are made in a later step, which also handles keys from an interrupted start.
 fn create_keys(dir: &Path, request: &Request, now: OffsetDateTime) -> Result<(), PkiError> {
     let mut missing: Vec<PathBuf> = Vec::new();
     let of_datastore = request.peer.as_ref().map(|_| &DATASTORE_CA);
@@ -239,7 +239,7 @@ pub fn problems(dir: &Path) -> Vec<String> {
 pub fn check_existing(dir: &Path) -> Result<(), PkiError> {
     let files = PairFiles::new(dir, CLUSTER_CA.name);
     match (read(&files.certificate)?, read(&files.key)?) {
-        // Accept a CA that k0s created while the clock was ahead, because k0s repairs it at the start.
+        // Accept a CA that k0s created while the clock was ahead, because k0s repairs such a CA at startup.
         _ if super::renewal::has_premature(dir, OffsetDateTime::now_utc()) => Ok(()),
         (Some(certificate), Some(key)) => {
             Authority::load(CertifiedKey { certificate, key }, OffsetDateTime::now_utc())
@@ -253,18 +253,18 @@ pub fn check_existing(dir: &Path) -> Result<(), PkiError> {
     }
 }
 
-/// True if a file of the members' CA exists. A cluster that never ran on raft has none.
+/// True if the certificate or the key of the CA for datastore members exists. A cluster that never ran on raft has neither.
 pub fn has_datastore_authority(dir: &Path) -> bool {
     let PairFiles { certificate, key } = PairFiles::new(dir, DATASTORE_CA.name);
     certificate.exists() || key.exists()
 }
 
-/// Returns true if the directory is marked to use another controller's authorities. They may not have arrived yet.
+/// Returns true if the directory is marked to use the CAs of another controller. Those CAs may not have arrived yet.
 pub fn are_imported(dir: &Path) -> bool {
     dir.join(IMPORTED).exists()
 }
 
-/// Marks the directory to use another controller's authorities. From then on, no authority is created in it.
+/// Marks the directory to use the CAs and the service-account key of another controller. From then on, k0s creates none of them here.
 pub fn mark_imported(dir: &Path) -> Result<(), FileError> {
     files::ensure_directory(dir, Access::new(DIRECTORY_MODE))?;
     // Leave a directory with its own CA unmarked, so that the import of another cluster's CA is refused later.

@@ -160,7 +160,7 @@ pub(super) fn examine(pem: &CertifiedKey) -> Result<(Validity, Origin), Certific
     Ok((Validity::of(&parsed), origin))
 }
 
-/// Issues a self-signed CA again, with its key, its name and its limit of intermediate CAs.
+/// Issues a self-signed CA certificate again, with the same key, name and path length limit.
 pub(super) fn with_validity(pem: &CertifiedKey, validity: Validity) -> Result<String, CertificateError> {
     let (key, der) = read_authority(pem)?;
     let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| CertificateError::NotACertificate)?;
@@ -169,7 +169,8 @@ pub(super) fn with_validity(pem: &CertifiedKey, validity: Validity) -> Result<St
     let depth = depth.and_then(|depth| u8::try_from(depth).ok());
     params.is_ca = IsCa::Ca(depth.map_or(BasicConstraints::Unconstrained, BasicConstraints::Constrained));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    // Two certificates of one issuer must not have the same serial number, which rcgen derives from the key alone.
+    // Set the serial number from the dates. rcgen would derive it from the key alone, but two certificates of one issuer must
+    // have different serial numbers.
     let serial = [validity.start, validity.end].map(|time| time.unix_timestamp().to_be_bytes()).concat();
     params.serial_number = Some([&[1], &serial[..]].concat().into());
     Ok(params.self_signed(&key)?.pem())
@@ -247,7 +248,7 @@ impl Authority {
         Ok(CertifiedKey { certificate, key: key_pem })
     }
 
-    /// Signs the name and the key of another CA.
+    /// Issues a CA certificate, signed by this CA, with the name and the key of the CA `other`.
     pub(super) fn cross_sign(
         &self,
         other: &X509Certificate<'_>,
@@ -262,7 +263,7 @@ impl Authority {
     }
 }
 
-/// Copies a name with the string encoding of each attribute, because clients compare names byte by byte.
+/// Copies a distinguished name, and keeps the string encoding of each attribute, because clients compare names byte by byte.
 fn same_name(name: &X509Name<'_>) -> Option<DistinguishedName> {
     let mut same = DistinguishedName::new();
     for attribute in name.iter_attributes() {

@@ -31,7 +31,7 @@ pub enum Stage {
     Drop,
 }
 
-/// Identifies a rotation. It has a random part, because the numbers repeat after a restore of the datastore.
+/// Identifies a rotation. The id has a random part, because rotation numbers can repeat after a restore of the datastore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Id {
     pub number: u32,

@@ -20,7 +20,7 @@ use super::succession::Key;
 use super::{CERTIFICATE_MODE, PairFiles, PairOwners, PkiError, Request, SECRET_MODE, read};
 use crate::os::accounts::Account;
 
-/// The lifetime that is assumed for the old certificates if a full disk prevents their replacement.
+/// If a full disk prevents the replacement of the old certificates, k0s assumes that they stay valid for this long.
 const KEPT_FOR: Duration = Duration::from_secs(6 * 3600);
 
 /// Names and addresses in a certificate.

@@ -1,4 +1,4 @@
-//! Makes the CA and the certificate of a datastore member, for a controller that was not started as one of our raft members.
+//! Makes the CA and the certificate for a datastore member. This is for a controller that did not start on k0s's own raft storage.
 
 use std::path::Path;
 use std::time::Duration;

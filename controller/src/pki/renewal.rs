@@ -46,7 +46,8 @@ impl StoredCa {
         self.origin != Origin::Restricted
     }
 
-    /// The CA's expiry time after a renewal, which adds a multiple of `lifetime`. It is the present expiry time if no renewal is due.
+    /// Returns the expiry time that the CA would have after a renewal. A renewal adds a multiple of `lifetime`. If no renewal is due,
+    /// returns the current expiry time.
     pub fn next_end(&self, lifetime: Duration, now: OffsetDateTime) -> OffsetDateTime {
         let missing = now + ENDS_SOON.min(lifetime / 2) - self.validity.end;
         let lifetimes = (missing / lifetime).ceil().max(0.0);
@@ -81,8 +82,8 @@ pub fn has_premature(dir: &Path, now: OffsetDateTime) -> bool {
     premature(dir, now).next().is_some()
 }
 
-/// Repairs each CA that k0s created while the clock was ahead, by moving the start of its validity back. This does no harm if
-/// the clock was right then and is behind now.
+/// Repairs each CA that k0s created while the clock was ahead, by moving the start of its validity back. This does no harm in
+/// the opposite case, in which the clock was right at the CA's creation and is behind now.
 pub fn backdate(dir: &Path, now: OffsetDateTime) -> Result<(), PkiError> {
     for ca in premature(dir, now) {
         ca.renew(dir, Validity { start: MADE_AFTER, ..ca.validity })?;

@@ -1,7 +1,8 @@
-//! Generates the successor of one of the cluster's four keys, or checks a CA that the user gives. Uses no files and no clock.
+//! Generates the replacement (successor) for one of the cluster's three CAs or for the service-account key, or checks a CA that the
+//! user gives. Uses no files and no clock.
 //!
 //! A client that still trusts only the old CA accepts the new CA through a *bridge*. That is a certificate which links the new CA
-//! to the old CA. Servers send it after their own certificate.
+//! to the old CA. Servers send the bridge after their own certificate.
 
 use std::fmt;
 use std::time::Duration;
@@ -33,7 +34,7 @@ pub struct Successor {
     /// The CA's certificate with its chain, or a public key.
     pub public: String,
     pub key: String,
-    /// The bridge from the old CA to this one. Empty if no bridge is needed.
+    /// The bridge certificate, which links this CA to the old CA. Empty if no such certificate is needed.
     pub bridge: String,
 }
 
@@ -46,7 +47,7 @@ pub enum Caveat {
     )]
     NoBridge,
     #[error(
-        "the new chain has a certificate that has signed the old CA, so the old CA's certificates stay valid after `k0s certificate \
+        "a certificate in the new CA's chain has also signed the old CA, so the old CA's certificates stay valid after `k0s certificate \
          drop-old`. To make them invalid, leave the chain out of the file"
     )]
     CommonRoot,
@@ -62,7 +63,9 @@ pub enum Unfit {
         certificate::shown(.to)
     )]
     Time { subject: String, from: OffsetDateTime, to: OffsetDateTime },
-    #[error("\"{0}\" is not in this CA's chain: leave it out, or add the certificate that links it")]
+    #[error(
+        "\"{0}\" is not in this CA's chain: leave it out, or add the missing certificate that links it to the chain"
+    )]
     Foreign(String),
     #[error(
         "\"{subject}\" has {flaw}, which would lock out parts of Kubernetes: have the certificate issued again without this flaw"
@@ -115,12 +118,12 @@ pub fn share_a_key(text: &str, other: &str) -> bool {
     keys(other).iter().any(|key| own.contains(key))
 }
 
-/// The first reason why Kubernetes' programs may refuse a CA in this PEM text.
+/// Returns the first reason why the Kubernetes components may refuse one of the CAs in this PEM text.
 pub fn first_flaw(text: &str) -> Option<&'static str> {
     parsed(&certificates(text)).ok()?.iter().find_map(flaw)
 }
 
-/// True if the first CA of `text` can take the place of the first CA of `other`: it has the same key, and is valid at least as long.
+/// True if the first CA in `text` can replace the first CA in `other`. It must have the same key, and be valid at least as long.
 pub fn covers(text: &str, other: &str) -> bool {
     let first = |text| {
         let der = certificates(text).into_iter().next()?;

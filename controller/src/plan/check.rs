@@ -1,7 +1,7 @@
-//! Finds arguments and ports that would make a planned component exit, before any process runs.
+//! Finds arguments and ports that would make a control plane component exit, before any process runs.
 //!
-//! Pure, like the plan. It looks at the final arguments, so it covers `extraArgs`, `rawArgs` and flags alike. The rules mirror
-//! the components' own validation. Flags that they reject while parsing are left to `run::check`, which runs the programs.
+//! This module is pure. It looks at the final arguments, so it covers `extraArgs`, `rawArgs` and flags alike. The rules mirror
+//! the components' own validation. Flags that a component rejects while parsing are left to `run::check`, which runs the programs.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,5 @@
-//! Makes the control plane emulate the cluster's recorded minor release while its binaries are from the next minor release.
+//! During an upgrade to the next minor release of Kubernetes, makes the new binaries of the control plane emulate the previous
+//! minor release. That is the release which the cluster has recorded.
 //!
 //! The control plane then stores nothing that the earlier release cannot read, so every controller can still roll back. `run`
 //! starts the emulation, and `upgrade::releases::emulation_end` ends it once the new release has been recorded.
@@ -17,7 +18,7 @@ use crate::kubernetes::api_client;
 pub const FLAG: &str = "emulated-version";
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Returns the configuration with `--emulated-version` added for each component for which the user has not set it.
+/// Returns the configuration with `--emulated-version` added to each component, unless the user has set that flag there.
 pub fn configured(config: &K0sConfig, minor: Option<u32>) -> K0sConfig {
     let mut config = config.clone();
     let Some(minor) = minor else { return config };
@@ -42,7 +43,7 @@ pub struct Served {
 }
 
 impl Served {
-    /// Asks an API server for its releases. Returns `None` unless the server is ready.
+    /// Asks an API server for its binary's minor release and its emulated minor release. Returns `None` unless the server is ready.
     pub async fn by(client: &Client) -> Option<Served> {
         let read =
             |path| client.request_text(Request::get(path).body(Vec::new()).expect("the path is valid"));

@@ -29,7 +29,8 @@ pub(super) fn admission_plugins(config: &K0sConfig) -> Vec<&'static str> {
         ("DenyServiceExternalIPs", true),
         // This plugin does not start without its settings, which are in our admission file.
         ("EventRateLimit", !is_given(config, ADMISSION)),
-        // If the default pull policy is not `Always`, this plugin would keep all pods from using the images of an air-gap bundle.
+        // This plugin is enabled only if the default pull policy is `Always`. Otherwise it would keep all pods from using the
+        // images of an air-gap bundle.
         ("AlwaysPullImages", config.spec.images.default_pull_policy == PullPolicy::Always),
     ];
     wanted.into_iter().filter(|(_, fits)| *fits && config.is_hardened()).map(|(name, _)| name).collect()
@@ -40,7 +41,7 @@ pub(super) fn warnings(config: &K0sConfig) -> impl Iterator<Item = String> {
     [
         (
             ADMISSION,
-            "sets neither Pod Security nor a rate limit of events: add both to the file that this flag names",
+            "sets neither Pod Security nor a rate limit for events: add both to the file that this flag names",
         ),
         (
             "encryption-provider-config",

@@ -93,8 +93,8 @@ fn arguments(config: &K0sConfig, facts: &Facts, konnectivity: &Konnectivity) -> 
     set
 }
 
-/// A probe that makes kube-apiserver's user the owner of the socket, and then asks the server whether it is healthy. Each new
-/// server process creates a new socket that only its own user and group can open.
+/// A probe that makes kube-apiserver's user the owner of the socket, and then asks the server whether it is healthy. The owner
+/// must be set each time, because each new server process creates a new socket that only its own user and group can open.
 struct ReachableServer {
     socket: PathBuf,
     access: Access,

@@ -181,7 +181,7 @@ fn arguments(config: &K0sConfig, facts: &Facts) -> Arguments {
     set
 }
 
-/// Returns our admission plugins and the user's. One of ours is left out only if the user disables it by name.
+/// Returns the admission plugins of k0s and of the user. A plugin of k0s is left out only if the user disables it by name.
 fn admission_plugins(config: &K0sConfig) -> Vec<&str> {
     const DISABLED: &str = "disable-admission-plugins";
     let api = &config.spec.api;

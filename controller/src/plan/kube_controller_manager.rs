@@ -72,8 +72,8 @@ fn arguments(config: &K0sConfig, facts: &Facts) -> Arguments {
     set.set("controllers", "*,bootstrapsigner,tokencleaner");
     set.set("leader-elect", facts.has_peers);
     set.set("use-service-account-credentials", true);
-    // Before the controllers of kube-controller-manager run, a single client creates a service account and a token for each
-    // of them. With the default burst of 30, that takes seconds.
+    // At startup, kube-controller-manager creates a service account and a token for each of its controllers, through a single
+    // client. With the default burst of 30, that takes seconds.
     set.set("kube-api-burst", 200);
     set.set("terminated-pod-gc-threshold", 12500);
     set.set("profiling", false);

@@ -31,7 +31,8 @@ pub struct Program {
 }
 
 impl Program {
-    /// Returns `None` if the program is missing. Our own builds, embedded in the k0s binary, are neither unpacked nor run.
+    /// Asks a program for its release. Returns `None` if the program is missing. Our own builds, which are embedded in the k0s
+    /// binary, need not be unpacked or run for this.
     pub async fn ask(paths: &Paths, name: &str) -> Option<Program> {
         if is_inside(paths, name) {
             return Some(Program {
@@ -53,7 +54,7 @@ impl Program {
                 "{file} prints no Kubernetes version with --version: k0s assumes {own}, and cannot check version skew"
             )),
             Some(release) if !(MINOR_MIN..=own.minor).contains(&release.minor) => Some(format!(
-                "{file} is Kubernetes {release}, and this k0s knows 1.{MINOR_MIN} to 1.{}: \
+                "{file} is Kubernetes {release}, but this k0s supports only 1.{MINOR_MIN} to 1.{}: \
                  that binary may refuse the arguments that k0s gives it, and add-ons may not work",
                 own.minor
             )),
@@ -67,8 +68,8 @@ impl Program {
         let older_max = if name == KUBELET { 3 } else { 1 };
         (release.minor > server.minor || server.minor - release.minor > older_max).then(|| {
             format!(
-                "{} is Kubernetes {release}, which an API server of {server} does not support, so {name} may wait for APIs that do not \
-                 exist: use a {name} of 1.{}",
+                "{} is Kubernetes {release}, which an API server of {server} does not support. So {name} may wait for APIs that do \
+                 not exist: use a {name} of version 1.{}",
                 self.file.display(),
                 server.minor
             )
@@ -77,7 +78,7 @@ impl Program {
 }
 
 fn is_inside(paths: &Paths, name: &str) -> bool {
-    // A k0s binary that embeds official programs instead of our builds has no `k0s-decode`.
+    // If the k0s binary embeds the official programs instead of our own builds, it does not contain `k0s-decode`.
     let payload = executables::installed_file().ok().and_then(|file| payload::Payload::open(&file).ok()?);
     payload.is_some_and(|payload| payload.has("k0s-decode"))
         && paths.bin_dir.as_ref().is_none_or(|dir| !dir.join(name).exists())

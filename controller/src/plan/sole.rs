@@ -15,7 +15,7 @@ const RECONCILER: &str = "endpoint-reconciler-type";
 const GATES: [&str; 2] = ["APIServerIdentity", "UnknownVersionInteroperabilityProxy"];
 /// The minor releases in which both `GATES` can be turned off.
 const GATES_IN: std::ops::RangeInclusive<u32> = 28..=37;
-/// Gates and flags that depend on one of the `GATES`, or that may enable a gate that does.
+/// Feature gates and flags that depend on one of the `GATES`. The list also has flags that may enable such a dependent gate.
 const DEPENDENTS: [&str; 5] =
     ["StorageVersionAPI", "CoordinatedLeaderElection", "AllAlpha", "AllBeta", "peer-"];
 

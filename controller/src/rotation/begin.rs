@@ -114,7 +114,7 @@ impl Request<'_> {
         let datastore = self
             .spec
             .datastore(&self.paths.data_dir)
-            .map_err(refusal("the storage is not valid".to_owned()))?;
+            .map_err(refusal("the storage configuration is not valid".to_owned()))?;
         if existing::runs_etcd(&datastore, self.paths) {
             return refuse(
                 "the datastore is still upstream's etcd: first run `k0s datastore move --to raft`",
@@ -157,7 +157,7 @@ impl Request<'_> {
         };
         if let Some(other) = Key::ALL.into_iter().filter(|other| *other != kind).find(has_it) {
             return refuse(format!(
-                "{} is in use as {other}, so anyone who has it would gain the rights of both keys: use another key",
+                "{} is in use as {other}, so anyone who has this key would gain the rights of both roles: use another key",
                 key.display()
             ));
         }

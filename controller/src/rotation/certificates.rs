@@ -39,7 +39,7 @@ struct Source {
 /// One stage of a rotation on this controller.
 pub struct Change {
     pub record: RotationRecord,
-    /// The CAs whose leaf certificates get new private keys.
+    /// The certificates that these CAs have signed get new private keys.
     pub new_leaves: BTreeSet<Key>,
 }
 
@@ -101,7 +101,7 @@ impl Certificates {
         Ok(())
     }
 
-    /// Called after a move of the datastore. Starts or stops issuing the raft member's certificate, depending on `peer`.
+    /// Called after a move of the datastore. Starts issuing the raft member's certificate if `peer` is set, and otherwise stops.
     pub async fn set_member(&mut self, peer: Option<PeerRequest>) {
         if peer.is_some() == self.source.request.peer.is_some() {
             return;

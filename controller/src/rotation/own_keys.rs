@@ -43,7 +43,7 @@ pub struct OwnKeys {
     /// Name of this controller's lease.
     name: String,
     orders: mpsc::Sender<Order>,
-    /// The rotation and its stage whose keys the running components use.
+    /// The running components use the keys of this rotation, at this stage.
     applied: Memory<Option<(Id, Stage)>>,
 }
 
@@ -85,7 +85,8 @@ impl OwnKeys {
         )
     }
 
-    /// Updates the key files to match the record, and retries until that works. No component runs yet, so this needs no turn.
+    /// Updates the key files to match the rotation record, and retries until that works. No component runs yet, so this controller
+    /// need not wait for its turn to restart.
     pub async fn catch_up(&self, certificates: &mut Certificates) {
         let problem = Reporter::new(SUBJECT);
         while !self.store.needs_api()
@@ -141,7 +142,7 @@ impl OwnKeys {
 
     async fn prepare(&self, record: &RotationRecord) -> Result<Change, Failure> {
         if record.replaces(Key::ServiceAccount) && !self.store.needs_api() {
-            // The keyring of Secrets may be sealed with the service-account key that is about to be written.
+            // The keyring (the keys that encrypt Secrets) may be encrypted with the service-account key, whose file is about to be written.
             unless_unopened(secrets::KeyringStore::of(&self.paths)?.keep_seal().await)?;
         }
         let new_leaves = match record.phase == Phase::Trust
@@ -199,7 +200,7 @@ impl Part for OwnKeys {
             decision.step(subject.clone().key("sign of life"), (Step::SignOfLife, record.clone()));
         }
         if phase == Phase::Done {
-            // A journal remains if this controller was cut off from the others during the phase `Drop`.
+            // The file `pki/rotation.json` remains if this controller was cut off from the others during the phase `Drop`.
             if has_journal {
                 decision.step(subject, (Step::Apply, record)).within(RESTART_WITHIN);
             }

@@ -1,5 +1,5 @@
-//! Gives this controller's API server the keyring that encrypts Secrets, and takes the next step in a rotation of those keys.
-//! `datastore::secrets` describes the invariant.
+//! Gives this controller's API server the keyring (the keys that encrypt Secrets), and takes the next step in a rotation of those
+//! keys. `datastore::secrets` describes the invariant.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -125,16 +125,16 @@ impl Part for SecretsKeys {
             Change::WriteFile => {
                 fault::step(format_args!("write the keys of Secrets, settled: {}", keyring.is_settled()))?;
                 let written = store.update_file(ApiServer::Running, self.owner).await?;
-                return Ok(written
-                    .map(drop)
-                    .ok_or_else(|| "the datastore has lost the keyring".to_owned())?);
+                return Ok(written.map(drop).ok_or_else(|| {
+                    "the datastore has lost the keyring (the keys that encrypt Secrets)".to_owned()
+                })?);
             }
             Change::Note(noted) => {
                 store.datastore.replace(&note(self.roster.own()), *noted, digest(&keyring).into()).await?;
                 return Ok(());
             }
             Change::Switch => keyring.switch(),
-            // Only a pass that finds nothing to rewrite ends the rotation.
+            // The rotation ends only when a pass over the Secrets finds no Secret to rewrite.
             Change::Rewrite if !rewrite(store, &keyring, &self.client()?).await? => return Ok(()),
             Change::Rewrite => {
                 keyring.settle();
@@ -222,7 +222,10 @@ async fn rewrite(store: &KeyringStore, keyring: &Keyring, client: &Client) -> Re
         stream::iter(stale).map(touch).buffered(IN_FLIGHT).flat_map(stream::iter).unzip().await;
     let clear = are_clear.into_iter().filter(|is_clear| *is_clear).count();
     summary(&refused).map_err(|reasons| {
-        format!("cannot rewrite {} Secrets, {clear} of them in clear text: {reasons}", refused.len())
+        format!(
+            "cannot rewrite {} Secrets, of which {clear} are stored in clear text: {reasons}",
+            refused.len()
+        )
     })?;
     Ok(is_done)
 }

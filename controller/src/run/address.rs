@@ -1,7 +1,7 @@
 //! Notices that a controller has lost the address that it started with, for example after a new DHCP lease.
 //!
-//! The address is in the controller's certificates, in the service `kubernetes` and in the datastore's member list, and a start
-//! renews all three. So the controller restarts if its configuration names no address and the machine has a new one.
+//! The address is in the controller's certificates, in the service `kubernetes` and in the datastore's member list. k0s updates all
+//! three at startup. So the controller restarts if its configuration names no address and the machine has a new address.
 
 use std::ffi::OsString;
 use std::io;
@@ -32,7 +32,7 @@ pub(super) async fn changed(options: &ControllerOptions) -> IpAddr {
     let started_without = options.config.spec.api.address.is_loopback();
     let mut looks_missing = 0;
     let mut detections = FailureLog::new("cannot list this machine's addresses");
-    let mut loads = FailureLog::new("cannot start again with this machine's new address");
+    let mut loads = FailureLog::new("cannot restart k0s with this machine's new address");
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let Some(host) = detections.note(HostAddresses::detect().map_err(|error| with_causes(&error))) else {

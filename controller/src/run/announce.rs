@@ -15,8 +15,8 @@ use crate::backup::replaced;
 use crate::os::blocking::blocking;
 use crate::os::systemd::notify;
 
-/// Time after which systemd is told that k0s has started, even if it has not. Otherwise a tool that starts controllers one after
-/// the other would wait forever for the first controller, which needs the others to become ready.
+/// After this time, k0s tells systemd that it has started, even if it is not ready. Otherwise a tool that starts controllers one
+/// after the other would wait forever, because the first controller cannot become ready without the others.
 const NOTIFIED_AFTER_MAX: Duration = Duration::from_secs(90);
 
 /// A command of k0s, and what it is for.

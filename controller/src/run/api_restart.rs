@@ -17,8 +17,8 @@ use crate::kubernetes::api_client;
 use crate::plan;
 
 const PACE: Pace = Pace { ask_every: Duration::from_secs(1), healthy_within: Duration::from_secs(1) };
-/// The shortest outage of etcd that causes a restart. After an outage, kube-apiserver waits for gRPC's backoff before it
-/// reconnects. That backoff grows to two minutes, but after a shorter outage it takes less time than a restart.
+/// kube-apiserver is restarted only if etcd was down for at least this long. After an outage, kube-apiserver waits for gRPC's
+/// backoff before it reconnects. That backoff grows to two minutes, but after a short outage it takes less time than a restart.
 const OUTAGE_MIN: Duration = Duration::from_secs(6);
 const CONNECT_EVERY: Duration = Duration::from_millis(500);
 const REPAIR_LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -46,7 +46,8 @@ pub(super) async fn follow(datastore: Datastore, paths: Paths, url: String, boar
     }
 }
 
-/// Completes when etcd is back after an outage. It connects only while the API is not ready, because etcd logs each connection.
+/// Completes when etcd is back after an outage. This function connects to etcd only while the Kubernetes API is not ready,
+/// because etcd logs each connection.
 async fn etcd_returned(endpoints: &[String], paths: &Paths, url: &str) {
     let places: Vec<_> =
         endpoints.iter().map(|url| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/')).collect();

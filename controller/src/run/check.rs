@@ -53,7 +53,7 @@ fn ranges_with_own_address(options: &ControllerOptions) -> Vec<String> {
         .filter_map(|(of, ranges)| Some((of, ranges.into_iter().find(|range| range.overlaps(&own))?)));
     let warning = |(of, range)| {
         format!(
-            "spec.network: the range of {of}, {range}, contains this machine's address {address}: in a new cluster, choose a range that \
+            "spec.network: the range of {of}, {range}, contains this machine's address {address}. For a new cluster, choose a range that \
              none of your networks uses"
         )
     };
@@ -74,7 +74,8 @@ fn plan_of(options: &ControllerOptions) -> Plan {
     plan_with(options, &options.config)
 }
 
-/// Returns a plan for the checks. It has no system users, and includes konnectivity unless that is turned off.
+/// Returns the control plane's components with their arguments, for the checks. It uses no system users, and includes
+/// konnectivity unless konnectivity is turned off.
 fn plan_with(options: &ControllerOptions, config: &K0sConfig) -> Plan {
     let is_off = options.single || is_disabled(options, plan::KONNECTIVITY_SERVER);
     let konnectivity = (!is_off).then(|| Konnectivity { server_id: String::new(), servers: 1 });

@@ -1,7 +1,7 @@
-//! Notices that the clock was corrected to a time before a CA or the kubelet's certificate becomes valid.
+//! Notices when the clock is set back so far that a CA or the kubelet's certificate is not valid yet.
 //!
-//! A start issues such a CA or certificate again, and every component reads them only when it starts. So the controller restarts.
-//! `rotation::certificates` renews the other certificates without a restart.
+//! k0s issues such a CA or certificate again at startup, and the components read these files only when they start. So the
+//! controller restarts. `rotation::certificates` renews the other certificates without a restart.
 
 use std::time::Duration;
 

@@ -26,7 +26,7 @@ use crate::rotation::own_keys::Order;
 
 type Stages = Vec<Vec<ComponentSpec>>;
 
-/// The parts of a `Node` that the step `run` borrows after the node is assembled.
+/// The fields of an assembled `Node` that are borrowed while the control plane runs.
 pub(super) struct Resources<'a> {
     pub group: &'a mut Group,
     pub cluster: &'a mut Handle,
@@ -57,7 +57,7 @@ struct Choice {
     emulated: Option<u32>,
 }
 
-/// A reason to plan the components again.
+/// An event after which the components and their arguments must be computed again.
 enum Event {
     CertificatesRenewed,
     Order(Order),
@@ -91,7 +91,7 @@ impl<'a> Components<'a> {
             routes: channels.route.subscribe(),
             to_emulate,
         };
-        // The start of the datastore may have finished a move to another storage.
+        // While it started, the datastore may have finished a move to another storage.
         components.follow_datastore().await;
         components
     }
@@ -148,7 +148,7 @@ impl<'a> Components<'a> {
                 }
                 Event::DatastoreMoved => {
                     self.follow_datastore().await;
-                    // This also restarts the parts of `cluster`, so that they use the new storage.
+                    // This also restarts the reconcilers (parts) in `cluster`, so that they use the new storage.
                     self.node.cluster.use_new_credentials();
                 }
                 Event::RouteChanging => self.change_route().await?,
@@ -182,7 +182,7 @@ impl<'a> Components<'a> {
         }
     }
 
-    /// Issues a member certificate as long as the datastore in use has members.
+    /// Issues this controller's certificate as a datastore member, but only while the datastore in use has members.
     async fn follow_datastore(&mut self) {
         let has_members = {
             let in_use = self.in_use.borrow_and_update();
@@ -208,7 +208,7 @@ impl<'a> Components<'a> {
             Ok(false) if wanted.emulated != self.running.emulated => stuck.report(
                 Severity::Error,
                 "a component fails to start unless it emulates the previous minor version of Kubernetes",
-                "`k0s logs k0s` names the setting: correct it before k0s restarts",
+                "`k0s logs k0s` names the setting that causes the failure: correct that setting before k0s restarts",
             ),
             Ok(false) => {}
             Err(error) => tracing::error!("cannot restart a component with its previous settings: {error}"),
@@ -221,7 +221,7 @@ impl<'a> Components<'a> {
             planned(&emulation::configured(config, choice.emulated), &self.facts, &self.search)
         };
         let mut stages = of(&choice.config)?.stages;
-        // A mistake in the cluster-wide configuration must not take away the API that is needed to correct it.
+        // A mistake in the cluster-wide configuration must not stop kube-apiserver, because the API is needed to correct the mistake.
         let is_direct = *self.node.channels.route.borrow() == Route::Direct;
         let mut own = if is_direct { of(&self.of_api_server)? } else { of(&on_socket(&self.of_api_server))? };
         stages[0] = own.stages.swap_remove(0);

@@ -45,8 +45,8 @@ pub(super) fn follow(options: &ControllerOptions, arguments: &[String]) -> impl 
         default_storage: if options.single { StorageType::Kine } else { StorageType::Etcd },
         has_dynamic_config: options.has_dynamic_config,
     };
-    // Flags and moves have changed `options.config` after it was read. So parse the file again, as the base for later
-    // comparisons.
+    // `options.config` differs from the file, because flags and datastore moves have changed it. So parse the file again, and use
+    // the result as the base for later comparisons.
     if let Some(config) =
         source.as_ref().and_then(|source| started.parse(&source.read().ok()?.unwrap_or_default()))
     {
@@ -77,7 +77,8 @@ struct Change {
 }
 
 impl Started {
-    /// Returns the text of the file if it needs no restart. The text `harmless` is known to need none, and is not parsed again.
+    /// Returns the text of the file if that text needs no restart. `harmless` is a text that is already known to need no restart,
+    /// so it is not parsed again.
     fn look(&self, source: &Source, harmless: Option<Vec<u8>>) -> Result<Vec<u8>, Change> {
         let text = source.read().map(Option::unwrap_or_default).map_err(|error| Change {
             message: format!("{source} cannot be read, so k0s would fail to restart: {error}"),
@@ -170,7 +171,7 @@ mod tests {
             default_storage: StorageType::Etcd,
             has_dynamic_config: false,
         };
-        // Each row has a text, its changed fields without dynamic configuration, and its changed fields with it.
+        // Each row has a text and two lists of changed fields: one without dynamic configuration, and one with it.
         for (text, expected) in [
             ("# A comment\nmetadata: {name: other}\nspec: {api: {port: 6443}}", ["", ""]),
             ("spec: {storage: {type: sqlite}}", ["", ""]),

@@ -25,7 +25,7 @@ use crate::pki::PkiError;
 pub(crate) enum NodeError {
     #[error(transparent)]
     Run(RunError),
-    /// The data belongs to a release of Kubernetes that the programs cannot take over.
+    /// The data belongs to a release of Kubernetes that this k0s's Kubernetes programs cannot work with.
     #[error("{0}")]
     Skew(String),
     #[error(
@@ -99,10 +99,10 @@ pub enum RunError {
     TaskEnded(&'static str),
     #[error("this machine's address has changed, so everything was stopped")]
     AddressChanged,
-    #[error("cannot start again with this machine's new address or time")]
+    #[error("cannot restart k0s after this machine's address or clock has changed")]
     StartAgain(#[source] io::Error),
     #[error(
-        "k0s was asked to restart, but it cannot, because it took input from stdin at startup, so everything was stopped"
+        "k0s was asked to restart, so everything was stopped. But k0s cannot start itself again, because it took input from stdin at startup"
     )]
     Restart,
     #[error("cannot continue the upgrade")]

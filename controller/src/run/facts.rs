@@ -1,4 +1,4 @@
-//! Gathers the facts that the plan, the certificates and the cluster's reconcilers depend on.
+//! Gathers the facts that are needed for the components' arguments, the certificates and the cluster's reconcilers.
 
 use std::fs;
 

@@ -100,7 +100,7 @@ impl SocketLink {
         {
             link.problem.report(
                 Severity::Warning,
-                format!("they have no pod names, because {} queries only {DEFAULT_CONTAINERD_SOCKET}, and k0s cannot create a link there \
+                format!("the metrics have no pod names, because {} queries only {DEFAULT_CONTAINERD_SOCKET}, and k0s cannot create a link there \
                     ({error})", kubelet.display()),
                 "stop the other containerd and restart k0s, or use the kubelet that comes with k0s",
             );

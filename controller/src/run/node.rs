@@ -158,7 +158,7 @@ impl Node {
         tokio::select! {
             biased;
             () = clock::set_back(options) => {
-                tracing::warn!("the clock was set back: starting again to issue valid certificates; pods keep running");
+                tracing::warn!("the clock was set back: k0s is starting again to issue valid certificates; pods keep running");
                 Err(NodeError::ClockSetBack)
             }
             ended = run => ended,
@@ -247,7 +247,7 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the task that runs the parts of `cluster`. The task waits until it is given credentials.
+    /// Starts the task that runs the reconcilers (parts) of `cluster`. The task waits until it is given credentials.
     fn start_parts(
         &mut self,
         options: &ControllerOptions,
@@ -285,7 +285,7 @@ impl Node {
     }
 }
 
-/// Runs the worker role, and waits for whatever ends the run of a controller or a witness.
+/// Runs the worker role, and waits for any event that must stop the controller or the witness.
 async fn beside(
     options: &ControllerOptions,
     worker: &mut Worker,
@@ -314,7 +314,7 @@ async fn beside(
         never = pods => match never {},
         never = stale::follow(naming) => match never {},
         new = address::changed(options) => {
-            tracing::warn!("this machine's address has changed to {new}: starting again with it; pods keep running");
+            tracing::warn!("this machine's address has changed to {new}: k0s is starting again with the new address; pods keep running");
             Err(RunError::AddressChanged)
         }
         name = tasks.next_end() => Err(RunError::TaskEnded(name)),
@@ -356,7 +356,7 @@ async fn run_pods(worker: &mut Worker, role: &role::Config, started: Instant) ->
         let message =
             format!("this machine takes no pods, next attempt in {pause} s: {}", with_causes(&error));
         reporter.report(Severity::NotReady, message, "");
-        // Pause before stopping the worker role, so that the status shows the failed component meanwhile.
+        // Pause before stopping the worker role, so that the status shows the failed component during the pause.
         tokio::time::sleep(PODS_AGAIN_AFTER).await;
         for error in worker.stop(WORKER_STOP_WITHIN).await {
             tracing::error!("{error}");

@@ -1,4 +1,5 @@
-//! The steps of a start before its first process: directories, locks, joining, certificates and the plan.
+//! The steps of k0s's startup that come before the first process: directories, locks, joining, certificates, and the list of
+//! components with their arguments (the plan).
 //!
 //! Invariant: every step can be repeated, so the next start completes an interrupted start. `--init-only` runs only these steps.
 
@@ -73,7 +74,8 @@ pub(super) struct Prepared {
     pub of_api_server: K0sConfig,
 }
 
-/// Joins a cluster if necessary. Returns the origin of the authorities and, after a join, the new membership in the raft group.
+/// Joins a cluster if necessary. Returns whether the CAs must be created or imported. After a join, also returns the new
+/// membership in the raft group.
 pub(super) async fn authorities(
     options: &ControllerOptions,
     wanted: Wanted,
@@ -175,7 +177,7 @@ fn prepare_konnectivity(paths: &Paths, accounts: &Accounts) -> Result<(), FileEr
     files::ensure(&paths.konnectivity_config(), configuration.as_bytes(), Access::new(CONFIGURATION_MODE))
 }
 
-/// The plan with the paths of its executables.
+/// Returns the components and their arguments (the plan), with the names of the executables replaced by their paths.
 pub(super) fn planned(
     config: &K0sConfig,
     facts: &Facts,

@@ -1,7 +1,8 @@
-//! A file that tells commands that this machine is a witness, and lists its controllers. It also works while k0s is stopped.
+//! A file from which commands learn that this machine is a witness, and which controllers it has. Commands can read the file even
+//! while k0s is stopped.
 //!
-//! The file has one line for each controller, for use in messages. A witness keeps it current, and a start as a controller
-//! removes it.
+//! The file has one line for each controller, for use in messages. A witness keeps the file current. k0s removes the file when it
+//! starts as an ordinary controller.
 
 use std::fs;
 use std::io;

@@ -20,9 +20,9 @@ use crate::backup::history::scratch;
 use crate::os::signals::{Request, Signals};
 
 /// The signal that tells the keeper (the forked process) that its parent has exited. Until the keeper installs a handler, the
-/// signal kills the keeper and thereby its programs.
+/// signal kills the keeper, and the programs that the keeper has started die with it.
 const PARENT_ENDED: Signal = Signal::USR1;
-/// The exit status of a command that a signal has ended is this number plus the signal's number, as in shells.
+/// If a signal has ended a command, the exit status is this number plus the signal's number, as in shells.
 const SIGNAL_STATUS: i32 = 128;
 
 /// Forks, and returns only in the child (the keeper). The parent waits for the keeper, and exits with the keeper's status.

@@ -35,7 +35,8 @@ use crate::os::fault;
 
 const SUBJECT: &str = "upgrade of this machine";
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The number of attempts to write a report while others change the object. After the last attempt, the whole step is repeated.
+/// The number of attempts to write this machine's report while other writers change its Node or ControlNode. After the last
+/// attempt, the whole step is repeated.
 const REPORTS_MAX: u32 = 20;
 
 pub struct Agent {
@@ -49,7 +50,7 @@ pub struct Agent {
     takes_k0s: bool,
     /// The configuration for the backup before an upgrade. If it is `None`, no backup is taken.
     configuration: Option<String>,
-    /// The upgrade whose binary was downloaded and examined, with the id of its signal.
+    /// The upgrade whose binary was downloaded and examined, with the id of the upgrade request (signal) that asked for it.
     prepared: Memory<Option<(String, Upgrade)>>,
 }
 
@@ -71,15 +72,15 @@ struct Follower {
 struct Facts {
     signal: Option<Signal>,
     record: Result<Option<UpgradeRecord>, String>,
-    /// True if this process has examined the binary that the signal names, and has not begun that binary's trial.
+    /// True if this process has examined the binary that the upgrade request (signal) names, but has not begun that binary's trial.
     is_prepared: bool,
-    /// The attempt of a failed Plan, if this machine still has image bundles from it.
+    /// Set if this machine still has image bundles from a failed Plan. It identifies the Plan's attempt.
     failed_attempt: Option<String>,
 }
 
 #[derive(Debug)]
 enum Step {
-    /// Does what the signal asks for, if the Plan confirms it.
+    /// Does what the upgrade request (signal) asks for, if the Plan confirms the request.
     Obey(Signal),
     Report(Outcome, Signal),
     /// Takes over from upstream's agent, which has installed this binary: uncordons the node, and reports completion.
@@ -104,7 +105,8 @@ impl Part for Follower {
         let (cached, discard_order) = self.orders.only()?.unwrap_or_default();
         let failed_attempt =
             discard_order.filter(|attempt| !bundles::added_by(&self.agent.paths, attempt).is_empty());
-        // Read the signal from the API. The cache may lack this machine's last report, and no step may be taken twice.
+        // Read the upgrade request (signal) from the API. The cache may lack this machine's last report, and no step may be
+        // taken twice.
         let signal = match cached {
             Some(_) => {
                 let objects = self.agent.role.objects(&self.agent.client().await?);
@@ -137,7 +139,8 @@ impl Part for Follower {
         let within = plan::limit(&signal);
         let record = record.map(|record| record.filter(|record| record.id.starts_with(&signal.order())));
         let step = match (phase, record) {
-            // k0s has restarted while it waited for its turn. Download again now, and not between the drain and the restart.
+            // k0s has restarted while this machine waited for its turn. Download the binary again now, so that the download does not
+            // happen between the drain and the restart.
             (Some(Phase::Cordoning), Ok(None)) if !is_prepared => {
                 Step::Report(Ok(Some(Phase::Downloading)), signal)
             }
@@ -149,7 +152,7 @@ impl Part for Follower {
             // The new binary is identical to the installed one, so k0s restarts without a trial.
             (Some(Phase::Restart), Ok(None)) if is_prepared => Step::Restart(signal.message().to_owned()),
             (Some(Phase::Restart), Ok(record)) => {
-                // Poll, because the guard writes the record to disk, which triggers no watch.
+                // Poll, because no watch fires when the guard (the old release's process) writes the upgrade record to disk.
                 decision.again_after = Some(LOOK_EVERY);
                 let Some(step) = follow_trial(signal, record) else { return };
                 step
@@ -171,7 +174,9 @@ impl Part for Follower {
                     authority::confirm(&agent.client().await?, agent.role, &agent.name, signal).await;
                 let outcome = match verdict.describe("cannot read the Plan")? {
                     Ok(confirmed) => agent.obey(&confirmed).await,
-                    Err(refusal) => Err(failed(format!("the signal is refused, because {refusal}"))),
+                    Err(refusal) => {
+                        Err(failed(format!("the upgrade request (signal) is refused, because {refusal}")))
+                    }
                 };
                 agent.report(signal, &outcome).await.describe("cannot report the state of the upgrade")
             }
@@ -424,7 +429,8 @@ impl Agent {
 
     async fn apply(&self, signal: &Signal, file: &File) -> Outcome {
         self.prepare(signal, file).await?;
-        // `forceupdate` with the installed binary only restarts k0s, so that the last real upgrade can still be rolled back.
+        // If `forceupdate` names the binary that is already installed, only restart k0s. Then the last real upgrade can still be
+        // rolled back.
         if self.prepared.get().as_ref().is_some_and(|(_, upgrade)| upgrade.is_installed()) {
             return Ok(Some(Phase::Restart));
         }

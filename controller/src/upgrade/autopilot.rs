@@ -69,7 +69,8 @@ struct Objected {
     objection: (State, String),
 }
 
-/// The leader's memory of one machine. It is reset when the machine's signal changes, and when its turn begins or ends.
+/// What the leader remembers about one machine. It is reset when the machine's upgrade request (signal) changes, and when the
+/// machine's turn begins or ends.
 struct Seen {
     has_turn: bool,
     signal: Option<Signal>,
@@ -187,8 +188,8 @@ impl Pilot {
         Ok(())
     }
 
-    /// Runs while the UpdateConfig's time window is closed. A machine must then wait if it has its turn and its new binary, but its
-    /// drain has not begun. This resets the timeouts of such machines, and the timeout of the checks.
+    /// Called while the UpdateConfig's maintenance window is closed. A machine whose drain has not begun must then wait, even if it
+    /// is that machine's turn and its new binary is ready. This resets the timeouts of such machines, and the timeout of the checks.
     async fn await_window(&self, facts: &mut Facts) -> kube::Result<()> {
         self.objection.get().take_if(|last| !last.objection.0.is_final());
         let is_ready = |seen: &Seen| {
@@ -263,8 +264,8 @@ impl Pilot {
         machines.into_iter().map(known).collect()
     }
 
-    /// Writes a change of the Plan. The hold annotations (see `plan::hold`) are written before the status that lets their machines
-    /// begin. The annotation that identifies the attempt is written after the status of that attempt.
+    /// Writes a change of the Plan, in this order: the annotations that forbid machines to restart before their drain (`plan::hold`),
+    /// then the status that lets those machines begin, then the annotation that says which attempt the status describes.
     async fn record(&self, PlanChange { object, status, marks }: &PlanChange) -> Result<(), Failure> {
         let plan = Plan::of(object);
         let has_run = plan.status_in(object).is_some_and(|stored| !stored.state.is_final());
@@ -309,7 +310,8 @@ impl Pilot {
         .map(drop)
     }
 
-    /// Carries out `change`, and replaces the machine's signal. Writes no signal if the machine has changed its signal meanwhile.
+    /// Carries out `change`, and replaces the machine's upgrade request (signal). Writes no request if the machine has changed the
+    /// request since the leader read it.
     async fn change(
         &self,
         change: &Change,
@@ -363,8 +365,8 @@ impl Pilot {
         else {
             return Ok(());
         };
-        // Leave the URL's credentials out of the signal only if all releases read the URL from the Plan. An earlier release may run
-        // on the machine or lead the cluster, now or after this Plan.
+        // Leave the URL's credentials out of the upgrade request (signal) only if all releases involved read the URL from the Plan.
+        // An earlier release may run on the machine or lead the cluster, now or after this Plan.
         let target = new.command.k0supdate.iter().flat_map(|file| Release::parse(&file.version)).map(Some);
         let is_understood = self.cx.fleet().is_ok_and(|fleet| {
             let mut releases = fleet.0.values().map(|member| member.release()).chain(target);

@@ -48,7 +48,7 @@ fn hint(error: &GateError) -> &'static str {
 }
 
 impl ByHand<'_> {
-    /// Asks the gate early, so that a refusal comes before long preparations. It reserves nothing.
+    /// Checks for conflicting operations early, so that a refusal comes before long preparations. The check reserves nothing.
     pub async fn check(&self) -> Result<(), Refused> {
         let Some(surveyor) = &self.surveyor else { return Ok(()) };
         permit::check(surveyor, self.wanted(surveyor)).await.map_err(Refused)
@@ -63,8 +63,8 @@ impl ByHand<'_> {
         permit::with(surveyor, self.wanted(surveyor), |_| change).await.map_err(Refused)
     }
 
-    /// Records in this controller's lease whether the controller is in the trial of an upgrade. The running controller does that
-    /// too, but only when it next renews the lease.
+    /// Records in this controller's lease whether the controller runs a new release on trial. The running k0s process also records
+    /// that, but only when it next renews the lease.
     pub async fn publish_trial(&self) {
         let Some(surveyor) = &self.surveyor else { return };
         let annotations = json!({ON_TRIAL: UpgradeRecord::is_on_trial(self.paths).to_string()});
@@ -81,7 +81,9 @@ impl ByHand<'_> {
         let late = || Failure::Transient("the Kubernetes API does not answer".to_owned());
         if let Err(failure) = tokio::time::timeout(WRITE_WITHIN, write).await.unwrap_or_else(|_| Err(late()))
         {
-            tracing::warn!("cannot notify the other controllers of the trial: {failure}");
+            tracing::warn!(
+                "cannot notify the other controllers that this controller is trying a new release: {failure}"
+            );
         }
     }
 

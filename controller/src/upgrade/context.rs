@@ -1,4 +1,5 @@
-//! The context of the parts that handle upgrades: the context of all parts, plus the list of the cluster's machines.
+//! The context of the parts (reconciliation loops) that handle upgrades. It adds the list of the cluster's machines to the
+//! context that all parts share.
 
 use std::ops::Deref;
 
@@ -18,7 +19,7 @@ pub struct Context {
     pub fleet: SharedFleet,
 }
 
-/// Adapts the constructor of a part to the table of parts.
+/// Wraps the constructor of an upgrade part (reconciliation loop), so that it fits into the controller's table of parts.
 pub fn with_fleet<P>(
     fleet: &SharedFleet,
     new: fn(Context, &mut Watches) -> P,

@@ -47,9 +47,9 @@ pub enum DownloadError {
     File(#[from] FileError),
     #[error("{from} has the SHA-256 {found}, not {expected}: correct the checksum, or get the file again")]
     Checksum { from: String, found: String, expected: String },
-    #[error("{0} has no PEM public key: correct or remove it")]
+    #[error("{0} contains no PEM public key: correct or remove this file")]
     Key(PathBuf),
-    #[error("the release key {key} requires a valid signature: {reason}")]
+    #[error("the release key {key} exists, so the download requires a valid signature: {reason}")]
     Signature { key: PathBuf, reason: String },
 }
 

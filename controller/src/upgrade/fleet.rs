@@ -1,4 +1,4 @@
-//! The cluster's machines and their releases, as their objects show them.
+//! The cluster's machines and their releases, as their Node and ControlNode objects show them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,8 +18,8 @@ use crate::kubernetes::resources::control_node::ControlNode;
 use crate::operation::machine_release::MachineRelease;
 use crate::operation::rollout::{Rollout, Stage};
 
-/// The ControlNode annotation that holds a controller's mode: our key, upstream's key, and the value that means that the
-/// controller runs pods.
+/// The ControlNode annotation that holds a controller's mode. The three constants are our key, upstream's key, and the value
+/// for a controller that runs pods.
 pub const MODE: &str = "k0sproject.io/autopilot.mode";
 pub const MODE_OF_UPSTREAM: &str = "autopilot.k0sproject.io/mode";
 pub const WITH_PODS: &str = "controller+worker";
@@ -166,7 +166,7 @@ impl Fleet {
         upgraded
     }
 
-    /// The reason why the rollout's upgrades can no longer be rolled back.
+    /// The reason why the upgrades in `rollout`, the cluster's record of its last Plan, can no longer be rolled back.
     pub async fn point_of_no_return(
         &self,
         client: &Client,
@@ -181,7 +181,7 @@ impl Fleet {
         };
         let record = Rollout::api(client).get_metadata_opt(&format!("{}{minor}", skew::RECORD)).await?;
         Ok(record.map(|_| {
-            format!("all controllers have passed their trials of Kubernetes 1.{minor}, so only a restore of a backup can undo the upgrade")
+            format!("all controllers have completed the upgrade to Kubernetes 1.{minor}, so only a restore of a backup can undo the upgrade")
         }))
     }
 }

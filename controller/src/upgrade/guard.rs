@@ -39,7 +39,7 @@ use crate::os::systemd::{feed_watchdog, notify};
 /// The environment variable in which a guard tells its child the path of the installed binary.
 pub const INSTALLED_AS: &str = "K0S_INSTALLED_AS";
 const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Exit status with which a k0s asks its guard for a restart.
+/// The exit status with which a k0s asks its parent process (the guard) for a restart.
 const RESTART_STATUS: i32 = 75;
 
 /// The maximum number of starts during one trial. More starts suggest that the new release crashes the machine.
@@ -135,7 +135,7 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
     if record.state == UpgradeState::Trial {
         let reason = try_new_file(paths, &own, &mut record).await;
         tracing::error!(
-            "going back to {}, because {} has failed its trial: {reason}",
+            "rolling back to {}, because the new release {} has failed its trial run: {reason}",
             record.from,
             record.to
         );
@@ -144,7 +144,7 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
         if let Err(error) = super::note_rollback(paths, record, reason) {
             tracing::error!("{}", with_causes(&error));
         }
-        // Start afresh, because the guard has changed the signal handling, and the new release has unpacked its own programs.
+        // Restart this process, because it has changed its signal handling as the guard, and the new release has unpacked its own programs.
         return Err(start_again(&own));
     }
     remove(&own.on_trial()).ok();
@@ -160,7 +160,7 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord
     if let Err(error) = record.write(paths) {
         return with_causes(&error);
     }
-    tracing::info!("trying {}; it has {} s to become healthy", record.to, record.seconds);
+    tracing::info!("trying the new release {}; it has {} s to become healthy", record.to, record.seconds);
     let mut guard = match Guard::start(&own.on_trial(), own) {
         Ok(guard) => guard,
         Err(error) => return format!("the new binary cannot be run: {error}"),
@@ -206,10 +206,10 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord
 /// again. Until then, the trial blocks other operations.
 async fn note_installation(paths: &Paths, trial: &UpgradeRecord) {
     let installed = UpgradeRecord { state: UpgradeState::Installed, ..trial.clone() };
-    let mut failures = FailureLog::new("cannot record the end of the trial");
+    let mut failures = FailureLog::new("cannot record that the new release is installed");
     while failures.note(installed.write(paths).map_err(|error| with_causes(&error))).is_none() {
         tokio::time::sleep(WRITE_AGAIN_AFTER).await;
-        // A rollback may have replaced the record meanwhile.
+        // A rollback may have replaced the upgrade record during the pause.
         if UpgradeRecord::read(paths).is_ok_and(|now| now.as_ref() != Some(trial)) {
             return;
         }
@@ -295,7 +295,7 @@ impl Guard {
         }
     }
 
-    /// Stops the child. If this process is asked to stop meanwhile, this process exits, too.
+    /// Stops the child. If this process is asked to stop while it waits for the child, this process exits, too.
     async fn end(&mut self) {
         kill_process(self.pid, Signal::TERM).ok();
         timeout(STOP_WITHIN, self.wait()).await.ok();

@@ -29,7 +29,7 @@ pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
 pub const KEEP: &str = "autopilot.k0sproject.io/keep-upgraded";
 /// Annotation of a Plan with a comma-separated list of checks. The findings of these checks count only as warnings.
 pub const IGNORE: &str = "autopilot.k0sproject.io/ignore";
-/// Annotation of a completed Plan that has run again for workers that had missed it. Its value is the Plan's `attempt`.
+/// Annotation of a completed Plan that was run again for workers that missed the upgrade. Its value is the Plan's `attempt`.
 pub const REOPENED: &str = "autopilot.k0sproject.io/reopened";
 /// Annotation of a Plan that has allowed a machine to restart. Its value is the Plan's `attempt`.
 pub const RESTARTED: &str = "autopilot.k0sproject.io/restarted";
@@ -80,7 +80,7 @@ pub fn hold(role: Role, name: &str) -> String {
     format!("{}/hold-{}", signal::GROUP, hex::encode(&Sha256::digest(format!("{role:?} {name}"))[..16]))
 }
 
-/// The time limit for the upgrade phase that this signal shows.
+/// The time limit for the phase that this upgrade request (signal) is in.
 pub fn limit(signal: &Signal) -> Duration {
     match signal.phase() {
         None => ANSWER_WITHIN,
@@ -99,7 +99,7 @@ pub fn next(signal: &Signal, waited: Duration) -> Action {
         Some(Phase::Failed | Phase::FailedDownload) => Action::Fail(message.to_owned()),
         Some(Phase::Cordoning) if waited < limit => Action::Clear,
         _ if waited < limit => Action::Wait,
-        None => late("the machine is down, or its k0s has no Autopilot: it has not answered"),
+        None => late("the machine is down, or its k0s has no Autopilot: the machine has not answered"),
         Some(Phase::Downloading) => late("the machine has not finished its download"),
         Some(Phase::Cordoning) => late("the machine could not be restarted"),
         Some(Phase::ApplyingUpdate | Phase::Restart) => late("the machine has not come back"),
@@ -153,7 +153,7 @@ impl Plan {
         })
     }
 
-    /// The prefix that [`Signal::id`] has for all signals of this Plan.
+    /// The prefix that [`Signal::id`] has for all upgrade requests (signals) of this Plan.
     pub fn upgrade(&self) -> String {
         format!("plan {} {} ", self.id, self.attempt)
     }

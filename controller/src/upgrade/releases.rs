@@ -1,4 +1,4 @@
-//! The parts that keep track of which release each machine, and the cluster as a whole, runs.
+//! The parts (reconciliation loops) that track which release each machine runs, and which release the cluster as a whole runs.
 
 pub(crate) mod control_node;
 pub(crate) mod drift;

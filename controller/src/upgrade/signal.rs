@@ -23,11 +23,11 @@ pub const GROUP: &str = AUTOPILOT.0;
 pub const VERSION: &str = AUTOPILOT.1;
 const FORM: &str = "k0sproject.io/autopilot-signal-version";
 const DATA: &str = "k0sproject.io/autopilot-signal-data";
-/// An annotation with a copy of the signal's fields `created`, `attempt` and `seconds`. Upstream's agent drops the last two
-/// fields when it writes the signal.
+/// An annotation with a copy of the fields `created`, `attempt` and `seconds` of the upgrade request (signal). Upstream's agent
+/// drops the last two fields when it writes the request.
 const ATTEMPT: &str = "k0s.k0sproject.io/signal-attempt";
-/// Label of a machine whose signal is *open*, that is, not yet closed by the leader. With this label, the leader need not
-/// list all nodes.
+/// Label of a machine whose upgrade request (signal) is *open*, that is, not yet closed by the leader. With this label, the
+/// leader need not list all nodes.
 pub const OPEN: &str = "autopilot.k0sproject.io/signalled";
 
 /// The kind of object that stands for a machine.
@@ -97,8 +97,8 @@ pub struct Progress {
     pub status: Phase,
     #[serde(default)]
     pub timestamp: String,
-    /// The reason for a failure. In the phase `Cordoning`, and in a `Restart` without a trial, the field holds the release of
-    /// the new binary instead. Upstream does not have this field.
+    /// The reason for a failure. In two cases the field holds the release of the new binary instead: in the phase `Cordoning`, and
+    /// in the phase `Restart` if the new release gets no trial run. Upstream does not have this field.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
@@ -144,12 +144,12 @@ impl Signal {
         self.order() + &self.created
     }
 
-    /// The prefix of [`Signal::id`] that is the same in all signals for this command of this Plan.
+    /// The prefix of [`Signal::id`] that is the same in all upgrade requests (signals) for this command of this Plan.
     pub(super) fn order(&self) -> String {
         format!("plan {} {} {} ", self.plan_id, self.attempt, self.command.id)
     }
 
-    /// True if both signals ask for the same file in the same command of the same Plan. Either URL may lack its credentials.
+    /// True if both upgrade requests ask for the same file in the same command of the same Plan. Either URL may lack its credentials.
     pub(crate) fn asks_the_same_as(&self, other: &Signal) -> bool {
         let [own, other] = [self, other].map(Signal::without_credentials);
         (own.plan_id, own.attempt, own.command) == (other.plan_id, other.attempt, other.command)
@@ -171,7 +171,7 @@ impl Signal {
         self.seconds.map_or(super::HEALTHY_WITHIN, Duration::from_secs)
     }
 
-    /// Writes the signal to a machine's object, unless the object has changed. `is_open` sets or removes the label [`OPEN`].
+    /// Writes the upgrade request to a machine's object, unless the object has changed. `is_open` sets or removes the label [`OPEN`].
     pub async fn write(
         &self,
         objects: &Api<DynamicObject>,

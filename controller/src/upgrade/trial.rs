@@ -1,7 +1,7 @@
-//! The new release's side of a trial, the test run before it is installed. The new release reports itself as not ready until
-//! `k0s check` finds no failure that is new since the upgrade.
+//! The code that a new release runs during its trial, the test run before it is installed. The new release reports itself as not
+//! ready until `k0s check` finds no failures other than those from before the upgrade.
 //!
-//! The old release decides the outcome, in `guard`. `+k0s.100` decides by readiness alone.
+//! The old release decides the outcome, in `guard`. If the old release is `+k0s.100`, it decides by readiness alone.
 
 pub(crate) mod node_check;
 pub(crate) mod probes;
@@ -42,8 +42,8 @@ pub enum Judge {
     },
 }
 
-/// If this machine runs a new release on trial, keeps the machine from being ready until it passes the check. This takes
-/// effect at the call, before the future is polled. The future never completes.
+/// If this machine runs a new release on trial, keeps the machine from being ready until `k0s check` passes. The machine becomes
+/// not ready at the call, before the future is polled. The future never completes.
 pub fn follow(paths: Paths, judge: Judge) -> impl Future<Output = ()> {
     let trial = UpgradeRecord::read(&paths)
         .ok()
@@ -135,7 +135,7 @@ impl Judge {
                 let profile = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM).get(profile).await?;
                 if !profile.data.is_some_and(|data| data.contains_key(OFFERED)) {
                     tracing::warn!(
-                        "the controllers run a release that cannot check this node, so only the node's own status decides the trial"
+                        "the controllers run a release that cannot check this node, so only the node's own status decides whether the new release stays"
                     );
                     return Ok(Vec::new());
                 }

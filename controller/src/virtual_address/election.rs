@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 /// The priority of a ready controller. Upstream gives this priority to every controller.
 pub const READY: u8 = 200;
 pub const NOT_READY: u8 = 100;
-/// Priority in the last advertisement of a holder that stops.
+/// The priority that the holder of the addresses sends in its last advertisement when it stops.
 pub const LEAVING: u8 = 0;
 /// The number of missed advertisements after which the holder counts as gone.
 pub const MISSED_MAX: u32 = 3;
-/// The number of replies that a holder sends after it has given up the addresses to another holder. That other holder may not
-/// have noticed the conflict, and a reply makes it announce the addresses again.
+/// The number of replies that a controller sends after it has given up the addresses to another holder. That holder may not have
+/// noticed that both had the addresses, and a reply makes it announce the addresses again.
 const REPLIES: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

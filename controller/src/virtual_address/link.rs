@@ -15,7 +15,7 @@ use crate::config::VirtualRouter;
 const GROUP_IPV4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 18);
 const GROUP_IPV6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// The traffic class of routing protocols, which switches forward first.
+/// The traffic class of routing protocols. Switches forward packets of this class first.
 const NETWORK_CONTROL: u32 = 0xc0;
 /// Large enough for an advertisement with 255 IPv6 addresses.
 const PACKET_BYTES_MAX: usize = 4200;

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 pub const PROTOCOL: i32 = 112;
-/// The maximum time to live. A packet that arrives with it has passed no router.
+/// The maximum time to live. A packet that arrives with this value has passed no router.
 pub const HOPS: u8 = 255;
 /// The offset of the checksum. For IPv6 the kernel computes and verifies the checksum, which then also covers the IP addresses.
 pub const CHECKSUM_AT: usize = 6;
@@ -102,7 +102,7 @@ impl Advertisement {
         bytes
     }
 
-    /// Returns the name of a configuration field whose value differs in `other`. The packets of such a member are ignored.
+    /// Returns the name of a configuration field whose value differs in `other`. Packets with such a difference are ignored.
     pub fn mismatch(&self, other: &Advertisement) -> Option<&'static str> {
         let has_all =
             |a: &Advertisement, b: &Advertisement| a.addresses.iter().all(|one| b.addresses.contains(one));

@@ -26,7 +26,8 @@ use crate::kubernetes::api_client::readyz;
 use crate::kubernetes::reconcile::Driver;
 use crate::os::accounts::{Account, Accounts};
 
-/// The probes are so frequent that the proxy avoids an unplugged controller by the time that its virtual address has moved.
+/// The probes are frequent, so that the proxy has stopped using an unplugged controller by the time the virtual address has moved
+/// away from that controller.
 const PACE: Pace =
     Pace { ask_every: Duration::from_millis(500), healthy_within: Duration::from_millis(2500) };
 const LISTEN_AGAIN_AFTER: Duration = Duration::from_secs(5);

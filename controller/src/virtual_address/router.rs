@@ -58,7 +58,11 @@ pub async fn run(
             io::ErrorKind::PermissionDenied => "run k0s as root".to_owned(),
             _ => format!("check the network, and the settings in {}", settings.field),
         };
-        problem.report(Severity::Error, format!("this controller cannot hold the address: {error}"), remedy);
+        problem.report(
+            Severity::Error,
+            format!("this controller cannot hold the virtual address: {error}"),
+            remedy,
+        );
         sleep(OPEN_AGAIN_AFTER).await;
     }
 }
@@ -104,8 +108,8 @@ impl<'a> Router<'a> {
                     let Some((source, theirs)) = received?.filter(|(_, theirs)| theirs.router == self.settings.id) else { continue };
                     if let Some(field) = self.advertisement.mismatch(&theirs) {
                         if last_mismatch.replace(Instant::now()).is_none() {
-                            let message = format!("{source} uses the virtualRouterID {} with another {field}, and is ignored", theirs.router);
-                            let remedy = "give all controllers the same settings, and each cluster on this network its own virtualRouterID";
+                            let message = format!("{source} is ignored, because it uses the virtualRouterID {} with a different value of {field}", theirs.router);
+                            let remedy = "give all controllers the same settings, and give each cluster on this network its own virtualRouterID";
                             problem.report(Severity::Warning, message, remedy);
                         }
                         continue;

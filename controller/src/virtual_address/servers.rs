@@ -60,7 +60,7 @@ impl Part for ServerList {
     }
 
     fn decide(Facts { mut listed, shared }: Facts, decision: &mut Decision<Servers>) {
-        // A list that an operator has written may contain a virtual address, which would lead back to the proxy.
+        // An operator's own list of API servers may contain a virtual address, which would lead back to the proxy.
         listed.retain(|server| server.parse().is_ok_and(|server: SocketAddr| !shared.contains(&server.ip())));
         if !listed.is_empty() {
             decision.step(Subject::warning(SUBJECT), listed);

@@ -78,7 +78,7 @@ impl Backup {
         cluster.wait_until_up();
         assert_eq!(cluster.kubectl_json(&["get", "configmap", "saved"]), saved);
         assert!(!cluster.try_kubectl(&["get", "configmap", "later"]).status.success());
-        // Revisions must continue above those of the old cluster, or clients would mistake new changes for ones that they have seen.
+        // Revisions must continue above those of the old cluster. Otherwise clients would think that they have already seen the new changes.
         cluster.kubectl(&["create", "configmap", "new"]);
         assert!(revision(&cluster.kubectl_json(&["get", "configmap", "new"])) > last);
         let replace = |cluster: &Cluster| {

@@ -86,7 +86,7 @@ fn install_definitions_as_upstream(cluster: &Cluster) -> Value {
 fn pods_of_upstream_stay(cluster: &mut Cluster) {
     const MANIFEST: &str = "k0s.k0sproject.io/last-applied-configuration";
     change(cluster, json!({"network": {"provider": "calico"}}));
-    // The refused changes also removed `network.calico`. That removal takes effect now.
+    // The configuration changes that were refused above also removed `network.calico`. That removal takes effect now.
     until("the default settings", || {
         (workload(cluster, "daemonset/calico-node")["metadata"]["generation"] == 2).then_some(())
     });

@@ -19,7 +19,7 @@ use crate::upgrade::{annotate, broken, description};
 const BAD: &str = "v1.37.9+k0s.999";
 const OPEN: &str = "48h";
 const CLOSED: &str = "0s";
-const WAITS: &str = "waits, because the window of the UpdateConfig stable is closed";
+const WAITS: &str = "waits, because the maintenance window of the UpdateConfig stable is closed";
 
 #[test]
 fn a_channel_retries_keeps_its_window_and_cleans_up_after_a_failure() {

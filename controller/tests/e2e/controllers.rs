@@ -18,8 +18,8 @@ use testkit::{disk, effort};
 
 use crate::refusals::error_of;
 
-/// The longest allowed time without a successful write during an accident (a kill, a restart, a network cut and so on). The usual gap is a
-/// fraction of a second, but the test machine may be busy.
+/// The longest allowed time without a successful write during an accident (a kill, a restart, a network cut and so on). That time is
+/// usually a fraction of a second, but the test machine may be busy.
 const GAP_MAX: Duration = Duration::from_secs(10);
 
 /// The limit for the median time without a successful write after the leader was killed.
@@ -28,7 +28,8 @@ const MEDIAN_GAP_MAX: Duration = Duration::from_secs(2);
 /// Pause of a client whose write has failed.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
-/// Pause after a successful write, unless the gaps are measured. Without it, the writer takes the CPU from starting controllers.
+/// Pause after a successful write, unless the test measures the time between writes. Without the pause, the writer takes CPU time away
+/// from controllers that are starting.
 const WRITE_PAUSE: Duration = Duration::from_millis(25);
 
 /// The number of writes that must succeed after an accident. [`WRITE_MAX`] is the time limit for each of them.
@@ -38,8 +39,8 @@ const WRITE_MAX: Duration = Duration::from_secs(180);
 /// The number of machines. The last two join only in `make test-long`, and leave again.
 const MACHINES: usize = 5;
 
-/// Each accident (a kill, a restart and so on) has a number, which is part of the names of the objects that are written during it.
-/// Kills of the leader are numbered from 0. These constants number the other accidents.
+/// Each accident (a kill, a restart and so on) has a number. The objects that are written during an accident have that number in
+/// their names. Kills of the leader are numbered from 0, and these constants number the other accidents.
 const CUT_OFF: usize = 1000;
 const NO_POWER: usize = 2000;
 const GROWN: usize = 3000;
@@ -142,7 +143,7 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     assert!(error.contains("this controller has left its cluster"), "{error}");
 
     // A cluster of two controllers loses the second one, and thus its majority. The first controller recovers with `force-new-cluster`.
-    // The second controller already has that setting when it joins, and must join all the same.
+    // The second controller also has `force-new-cluster` set when it joins, and must join despite that setting.
     let forcing = "{type: etcd, etcd: {extraArgs: {force-new-cluster: 'true'}}}";
     machines.get_mut(&dies).unwrap().set_storage(forcing);
     fs::remove_dir_all(machines[&dies].data_dir()).unwrap();

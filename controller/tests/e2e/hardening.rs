@@ -1,5 +1,5 @@
 //! On a node with `spec.hardening: cis`, the manual's commands for each CIS item print what the manual says.
-//! The test `powers` runs on the same cluster.
+//! The checks in the module `powers` run on the same cluster.
 
 use std::fs;
 

@@ -67,7 +67,7 @@ fn a_waiting_start_reports_its_status_and_can_be_stopped() {
         }
         let (status, _) = cluster.wait_until_ended();
         assert!(status.success(), "{stop:?}: {status}\n{}", cluster.log());
-        // k0s has stopped without waiting for the leftover process to exit.
+        // k0s has stopped without waiting for the process that an earlier run left behind.
         assert!(leftover.is_alive(), "{stop:?}\n{}", cluster.log());
         for gone in ["k0s.yaml", "status.sock"] {
             assert!(!cluster.run_dir().join(gone).exists(), "{stop:?}: {gone}");
@@ -91,7 +91,10 @@ fn k0s_under_nohup_ignores_sighup() {
 fn start_until_it_waits(cluster: &mut Cluster) {
     cluster.start();
     until("k0s to find what was left", || {
-        cluster.log().contains("an earlier k0s that was killed is still running").then_some(())
+        cluster
+            .log()
+            .contains("an earlier k0s was killed, and one of its processes is still running")
+            .then_some(())
     });
     assert!(cluster.k0s(&["status"]).contains(&format!("Process ID: {}", cluster.pid())));
 }

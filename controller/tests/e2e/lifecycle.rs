@@ -25,7 +25,7 @@ fn a_random_walk_loses_no_write() {
     walk(seed, &route::random(seed, effort::choose(4, 16)));
 }
 
-/// The seed chooses the machine on which each command runs, and the variant of each operation.
+/// Runs a walk (a sequence of operations). The seed chooses the machine for each command, and the variant of each operation.
 pub fn walk(seed: u64, route: &[Step]) {
     if !host::is_possible(std::thread::current().name().unwrap()) {
         return;

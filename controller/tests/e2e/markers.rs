@@ -146,7 +146,7 @@ fn plant_in_files(cluster: &mut Cluster) {
     fs::write(cluster.config(), json!({"spec": spec}).to_string()).unwrap();
     cluster.set_variable("HTTPS_PROXY", &format!("http://me:{}@{CLOSED}", in_url("proxy")));
 
-    // The API server refuses the first two Secrets, and the third is not valid YAML.
+    // The API server refuses the first two Secrets, and the third Secret is not valid YAML.
     let manifests = [
         secret(
             "not-base64",

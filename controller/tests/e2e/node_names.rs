@@ -84,7 +84,7 @@ fn a_worker_beside_the_controller_waits_for_its_token_and_gets_the_name(controll
     worker.be_a_worker();
     worker.arguments.push(format!("--token-file={out}/token"));
     worker.start();
-    shows(&worker, "its Secret is on its way");
+    shows(&worker, "its Secret is still being created");
     controller
         .host()
         .run(&format!("mkdir {data}/manifests/token && cp {out}/bootstrap-token-* {data}/manifests/token"));

@@ -51,7 +51,8 @@ metadata: {name: NAME, namespace: kube-system}
 spec: {chartName: ./app-1.0.0.tgz}
 ";
 
-/// A write that k0s must make: its subject in `k0s status`, arguments for `kubectl get`, and a text that kubectl prints after the write.
+/// A write that k0s must make. The fields are the subject under which `k0s status` reports its failure, the arguments for
+/// `kubectl get`, and a text that kubectl prints after the write.
 type Write = (&'static str, &'static str, &'static str);
 
 const OF_PAIRS: [Write; 4] = [
@@ -109,7 +110,8 @@ const KEPT: [(Write, Option<&str>); 11] = [
     (("definition of UpdateConfig", "crd updateconfigs.autopilot.k0sproject.io", "updateServer"), None),
     (("service k0s-metrics", "-n kube-system endpoints k0s-metrics", "ip: "), Some(r#"{"subsets":null}"#)),
 ];
-/// The parts for which this test refuses no write. The first seven write no object, and the last writes only when k0s starts.
+/// The parts (reconciliation loops) for which this test refuses no write. The first seven write no object, and the last writes only
+/// when k0s starts.
 const NOT_REFUSED: [&str; 8] =
     ["relay", "releases", "nodes", "own-keys", "inventory", "ranges", "agreement", "first-configuration"];
 

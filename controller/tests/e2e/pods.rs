@@ -1,5 +1,5 @@
-//! Nodes run pods without a registry. One test has a single machine with all roles. The other has two workers, which their
-//! controller cannot connect to, and which keep working when that controller is lost.
+//! Nodes run pods without a registry. One test has a single machine with all roles. The other test has a controller and two workers.
+//! The controller cannot connect to the workers, and the workers keep working when the controller is lost.
 //!
 //! Each k0s runs on its own isolated host. The hosts cannot reach the internet, so all images come from image bundles.
 
@@ -74,8 +74,8 @@ const OF_THE_USER: &str = "
     touch /var/lib/cni/networks/nerdctl/10.4.0.2 /var/lib/cni/results/nerdctl-1-eth0
 ";
 
-/// Makes the network setup of a bridge's first pod fail. Prints 3 (`NET_ADDR_SET` in linux/netdevice.h) if the bridge has a fixed
-/// MAC address all the same.
+/// Makes the network setup fail for the first pod on a bridge. Prints 3 (`NET_ADDR_SET` in linux/netdevice.h) if the bridge has a
+/// fixed MAC address despite that failure.
 const FIRST_POD_FAILS: &str = r#"
     unshare --mount --net sh -c '
         ip netns add first
@@ -558,7 +558,7 @@ fn system_pods_share_a_shim_that_outlives_each(cluster: &Cluster) {
     };
     everything_is_ready(cluster, 4);
     let before = others();
-    // These are the first pods of a node, so the shared shim was started for one of them.
+    // These are the first pods of a node, so the shim that all pods share was started for one of them.
     let first = ["-n", "kube-system", "-l", "k8s-app in (kube-proxy, kube-router)"];
     cluster.kubectl(&[&["delete", "pods"], &first[..]].concat());
     everything_is_ready(cluster, 4);

@@ -80,7 +80,7 @@ fn of_ports() -> Vec<(&'static str, Vec<String>)> {
     all.map(|(column, request)| (column, vec![request.to_owned()])).into()
 }
 
-/// The columns in which the page says `yes` for a row.
+/// Returns the columns in which this row of the manual's table says `yes`.
 fn promised(row: &str) -> BTreeSet<&'static str> {
     let cells = |first: &str| {
         PAGE.lines()

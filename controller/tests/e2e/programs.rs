@@ -113,7 +113,8 @@ fn k0s_follows_the_release_of_its_programs_and_refuses_one_that_does_not_fit_the
     release("1.35.2");
     assert!(error_of(cluster.controller(&[])).contains("data is of Kubernetes 1.36"));
 
-    // On data that it has not used before, such as upstream's or restored data, k0s checks the Kubernetes version before it changes anything.
+    // When k0s starts on data that is new to it, such as upstream's or restored data, it checks the Kubernetes version before it changes
+    // anything.
     release("1.37.0");
     assert!(error_of(restored.controller(&[&bin_dir])).contains("data is of Kubernetes 1.35"));
     assert!(!restored.data_dir().join("datastore").exists());

@@ -41,7 +41,7 @@ fn a_controller_reconciles_stacks_nodes_and_the_dynamic_configuration() {
     cluster.arguments.push("--disable-components=coredns,kube-proxy".to_owned());
     cluster.start();
     cluster.wait_until_up();
-    // The previous run of k0s has released its Lease, or this same controller still holds the Lease, so k0s need not wait for it to expire.
+    // k0s need not wait for its Lease to expire: either the previous run has released the Lease, or this same controller still holds it.
     until("objects of disabled components to be deleted", || {
         let left = cluster.kubectl(&["-n", "kube-system", "get", "deployments,daemonsets", "-o", "name"]);
         (!left.contains("coredns") && !left.contains("kube-proxy")).then_some(())

@@ -128,7 +128,7 @@ fn all_keys_are_replaced_through_a_kill_and_secrets_and_backups_survive() {
             "--show-secrets",
             &format!("--at-revision={revision}"),
         ]);
-        // The backup archive with the new keys can reach the backup target before the files of earlier changes do.
+        // The backup archive with the new keys can reach the backup target before the files that hold earlier changes.
         let shown =
             until("the changes to be saved", || show.output().ok().filter(|shown| shown.status.success()));
         assert!(String::from_utf8_lossy(&shown.stdout).contains(PASSWORD));
@@ -142,7 +142,7 @@ fn all_keys_are_replaced_through_a_kill_and_secrets_and_backups_survive() {
         "only the four keys and the keyring's seal stay"
     );
 
-    // The first archive has only the old keys. When the later changes are replayed, the restored cluster takes up the rotation.
+    // The first archive has only the old keys. When the later changes are replayed, the restored cluster resumes the key rotation.
     let archive = format!("--archive={}", list(&cluster)[0]["name"].as_str().unwrap());
     cluster.kill();
     let mut restored = Cluster::new();
@@ -184,7 +184,7 @@ fn a_rotation_that_has_stopped_the_api_is_cancelled() {
     cluster.wait_until_up();
 }
 
-/// Rotates the keys. Then starts k0s once with the old `pki` directory, like a controller that has missed the whole rotation.
+/// Rotates the keys. Then starts k0s once with the old `pki` directory, to imitate a controller that has missed the whole rotation.
 pub fn with_external_etcd(cluster: &mut Cluster) {
     let (pki, old, new) =
         (cluster.data_dir().join("pki"), cluster.dir().join("old"), cluster.dir().join("new"));

@@ -125,7 +125,7 @@ impl Bench {
         };
         costs.insert("Plan", self.cost(plan).await);
 
-        // The rotation restarts the API server, which resets its counters. So begin to count after the first worker has renewed.
+        // The rotation restarts the API server, which resets its counters. So begin to count after the first worker has renewed its certificate.
         let mut rotation = cluster
             .command(&["certificate", "rotate"])
             .stdout(Stdio::null())

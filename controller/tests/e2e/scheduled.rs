@@ -65,7 +65,7 @@ pub fn until_status(cluster: &Cluster, sign: &str) -> String {
     })
 }
 
-/// Adds a ConfigMap to the stack `apps`, and waits for it.
+/// Adds a ConfigMap to the manifest directory `apps`, and waits until the ConfigMap exists.
 pub fn add_manifest(cluster: &Cluster, name: &str) {
     let stack = cluster.data_dir().join("manifests/apps");
     fs::create_dir_all(&stack).unwrap();
@@ -134,7 +134,7 @@ fn objects_and_the_whole_cluster_are_restored_from_a_backup_target() {
     assert!(status.contains("Encryption: enabled") && status.contains("in clear text: 0"), "{status}");
     assert!(cluster.k0s(&["status"]).contains("Backup lag: "));
 
-    // After a kill, the continuous backup continues its sequence of files, and takes no new full archive.
+    // After a kill, the continuous backup appends to its existing sequence of files, and writes no new full archive.
     let archives = files(&target);
     cluster.kubectl(&[
         "-n",

@@ -255,7 +255,7 @@ fn a_restore_in_place_keeps_the_service(machine: &Machine) {
     assert!(machine.k0s(&restore).contains("start it with: k0s start"));
     assert!(machine.at("k0s/db/state.db").exists());
 
-    assert!(machine.error_of("restore --rejoin").contains("has the restored cluster"));
+    assert!(machine.error_of("restore --rejoin").contains("was restored on this controller"));
     fs::remove_file(machine.at("k0s/db/restored")).unwrap();
     assert!(machine.k0s("restore --rejoin").contains("k0s install controller --force --token-file"));
     machine.k0s(&format!("install controller --force --token-file /run/new-token {}", directories(machine)));

@@ -88,7 +88,7 @@ const SEPARATE: [&str; 9] = [
     "stop",
     "upgrade",
 ];
-/// Other tests run these commands. They either behave the same on every machine and in every state, or remove and install k0s.
+/// Other tests run these commands. Each command either behaves the same on every machine and in every state, or removes or installs k0s.
 const TESTED_ELSEWHERE: [&str; 11] = [
     "airgap bundle-artifacts",
     "certificate accept-ca",
@@ -403,7 +403,7 @@ impl Machine {
         self.1.borrow_mut().extend(errors);
     }
 
-    /// Checks that each command fails with this text, and that its error describes no other role or state of the machine.
+    /// Checks that each command fails with this text, and that its error does not claim that the machine has another role or state.
     fn fails(&self, lines: &[&str], text: &str) {
         self.fails_as("", lines, text);
     }

@@ -14,8 +14,8 @@ const API_SERVER: u32 = 64_001;
 const SCHEDULER: u32 = 64_002;
 const KONNECTIVITY: u32 = 64_003;
 
-/// The modes and owners in the data directory, as observed with upstream k0s. The list has only the files that our k0s writes, and includes
-/// the differences in docs/reference/differences.md.
+/// The modes and owners in the data directory, as observed with upstream k0s. The list has only the files that our k0s writes, and is
+/// adjusted for the differences that docs/reference/differences.md describes.
 const EXPECTED: &str = "\
 755 root .
 644 root .k0s-data-dir

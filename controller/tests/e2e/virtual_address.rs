@@ -190,7 +190,8 @@ fn a_second_holder_and_a_dead_address_are_named(network: &Network, machines: &Ma
             drop(network.run(machine, &format!("{} iptables {arguments}", iptables.display())))
         })
     };
-    for (rule, sign) in [("-p 112".to_owned(), "holds it, too"), (format!("-d {IPV4}"), "does not answer at")]
+    for (rule, sign) in
+        [("-p 112".to_owned(), "also holds this address"), (format!("-d {IPV4}"), "does not answer at")]
     {
         filter(&format!("-A INPUT {rule} -j DROP"));
         until(sign, || machines[&2].k0s(&["status"]).contains(sign).then_some(()));

@@ -46,13 +46,13 @@ pub enum Fault {
     PageId { found: u64 },
     #[error("neither branch nor leaf (flags {flags:#06x})")]
     PageKind { flags: u16 },
-    #[error("the run of {pages} pages passes the end of the data at page {high_water}")]
+    #[error("a sequence of {pages} pages extends past the end of the data at page {high_water}")]
     RunOutside { pages: u64, high_water: u64 },
     #[error("{len} bytes are too few for a page header")]
     TooShort { len: u64 },
-    #[error("{count} elements do not fit {len} bytes")]
+    #[error("{count} elements do not fit into {len} bytes")]
     Count { count: u16, len: u64 },
-    #[error("a page without elements that is not the leaf of an empty bucket")]
+    #[error("the page has no elements, which is allowed only for the leaf page of an empty bucket")]
     Empty,
     #[error("element flags {flags:#010x}, expected 0 or 1")]
     ElementFlags { flags: u32 },
@@ -60,9 +60,9 @@ pub enum Fault {
     KeyLength { len: u32 },
     #[error("a value of {len} bytes, which is too large to read into memory")]
     ValueLength { len: u32 },
-    #[error("data at bytes {start} to {end} of the page, which is not inside {min} to {max}")]
+    #[error("the data at bytes {start} to {end} of the page is outside the valid range {min} to {max}")]
     DataOutside { start: u64, end: u64, min: u64, max: u64 },
-    #[error("a bucket of {len} bytes, expected its {BUCKET_HEADER_LEN} byte header")]
+    #[error("a bucket has {len} bytes, but its header has {BUCKET_HEADER_LEN} bytes")]
     BucketHeader { len: usize },
     #[error("the key is out of order")]
     KeyOrder,

@@ -1,8 +1,9 @@
-//! One branch or leaf page as it is in a file, read piece by piece with every offset checked. Inline buckets are nodes as well.
+//! Reads one branch or leaf page from a file, piece by piece, and checks every offset. Inline buckets are nodes as well.
 //!
-//! Invariant: all data that a `Node` returns lies inside its run of consecutive pages, after its element table. A node keeps two
-//! things in memory: the head of the run, and at most one record beyond the head. The head is at most as long as the leaves that
-//! we write, or as the element table if that is longer. So a corrupt count, length or overflow cannot make a node use more memory.
+//! A node occupies one or more consecutive pages. Invariant: all data that a `Node` returns lies inside those pages, after the
+//! element table. A node keeps two things in memory: its first bytes (the *head*), and at most one record beyond the head. The head
+//! is at most as long as the leaves that we write, or as the element table if that is longer. So a corrupt count, length or
+//! overflow cannot make a node use more memory.
 
 use super::fault::{Corruption, Fault, ReadError};
 use super::{

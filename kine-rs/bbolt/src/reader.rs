@@ -105,7 +105,7 @@ impl<S: ReadAt> Reader<S> {
         }
     }
 
-    /// Reads page number `page`; `named_at` is the place that refers to it.
+    /// Reads page number `page`. `named_at` is the place in the file that refers to this page.
     fn load_page(&self, page: u64, named_at: Extent) -> Result<Node, ReadError> {
         let (page_size, high_water) = (u64::from(self.meta.page_size), self.meta.high_water);
         if !(FIRST_PAGE..high_water).contains(&page) {
@@ -190,7 +190,7 @@ struct Walk<'r, S> {
     start: Option<Tree>,
     /// The nodes from the root down, each with the index of its next element.
     path: Vec<(Node, usize)>,
-    /// Total length of the pages that the walk may still enter. It starts at the length of the file's data.
+    /// The number of bytes of pages that the walk may still visit. It starts at the length of the file's data.
     bytes_left: u64,
     /// The last key seen, on a branch or on a leaf.
     bound: Vec<u8>,
@@ -297,7 +297,7 @@ fn read_meta(source: &impl ReadAt, size: u64, offset: u64) -> Result<Result<Meta
     Ok(MetaPage::decode(&bytes))
 }
 
-/// Searches for meta page 1 when page 0 is invalid, so that the page size is unknown.
+/// Searches for meta page 1. This is needed when page 0 is invalid, because the page size is then unknown.
 fn find_meta1(source: &impl ReadAt, size: u64) -> Result<Result<MetaPage, MetaFault>, ReadError> {
     let mut fault = MetaFault::Missing;
     let mut page_size = PAGE_SIZE_MIN;

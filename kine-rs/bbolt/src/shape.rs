@@ -27,20 +27,20 @@ pub(super) struct Shape {
     next_page: u64,
 }
 
-/// A completed page. It takes the oldest entries of its level that were not on a page yet, and `entries` is their number.
+/// A completed page. `entries` is its number of entries. They are the oldest entries of its level that were not on a page yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Closed {
     /// Level 0 holds the leaves.
     pub level: usize,
     pub entries: usize,
-    /// Number of the first page of the run.
+    /// Number of the first page. Overflow pages may follow it.
     pub page: u64,
-    /// Length of the run in pages, including overflow pages.
+    /// Number of consecutive pages, including overflow pages.
     pub pages: u64,
 }
 
 impl Shape {
-    /// A tree without entries whose first page will be `next_page`.
+    /// Creates an empty tree. Its first page will get the number `next_page`.
     pub fn new(next_page: u64) -> Self {
         Self { levels: vec![Level::new(LEAF_ENTRIES_MIN, LEAF_BYTES)], next_page }
     }
@@ -145,7 +145,7 @@ impl Group {
 #[derive(Debug)]
 struct Level {
     entries_min: usize,
-    /// Length at which a page, or a run of pages, is full.
+    /// Length at which a page, together with its overflow pages, is full.
     bytes_max: usize,
     /// The entries for the next page.
     filling: Group,
@@ -169,8 +169,8 @@ impl Level {
         }
     }
 
-    /// Adds an entry. If that completes a page, returns the page's entries. An entry that is longer than `bytes_max` gets a run
-    /// of pages of its own.
+    /// Adds an entry. If that completes a page, returns the page's entries. An entry that is longer than `bytes_max` gets its own
+    /// page, with overflow pages.
     fn push(&mut self, entry: Entry) -> Option<Group> {
         let fits = PAGE_HEADER_LEN + self.filling.bytes + entry.bytes() <= self.bytes_max;
         if self.waiting.count == 0 && (fits || self.filling.count < self.entries_min) {

@@ -47,7 +47,7 @@ fn read(file: &[u8]) -> Result<Content, ReadError> {
     Ok(content)
 }
 
-/// Sample content: a bucket with three levels, runs of pages, an empty bucket and an empty value.
+/// Sample content: a bucket with three levels, overflow pages, an empty bucket and an empty value.
 fn sample() -> Content {
     // The keys are long, so that only a few fit on a branch page.
     let many =

@@ -21,8 +21,8 @@ const CHUNK_LEN: usize = 128 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum TrailerError {
     #[error(
-        "no SHA-256 after the last page (length {file_len}, remainder {remainder} of {SECTOR_LEN}, expected {DIGEST_LEN}): \
-         the file is incomplete, or was copied from a data directory and must be read without this check",
+        "no SHA-256 after the last page (the file length {file_len} modulo {SECTOR_LEN} is {remainder}, expected {DIGEST_LEN}): \
+         the file is incomplete, or was copied from a data directory. Such a copy must be read without this check",
         remainder = file_len % SECTOR_LEN
     )]
     Missing { file_len: u64 },

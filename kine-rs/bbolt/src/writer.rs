@@ -22,7 +22,7 @@ const FREELIST_PAGE: u64 = 2;
 const FIRST_TREE_PAGE: u64 = 3;
 static ZEROS: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 
-/// Reason why a file could not be planned or written.
+/// Reason why the layout of a file could not be computed, or the file could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     #[error("a record came before the first bucket")]
@@ -38,14 +38,14 @@ pub enum WriteError {
     #[error("bucket {bucket:?} does not come after bucket {previous:?}")]
     BucketOrder { bucket: String, previous: String },
     #[error(
-        "the records differ from those that were planned: they need {written} pages or more, but {planned} were planned"
+        "the records have changed since the file's size was calculated: they need at least {written} pages, but {planned} were calculated"
     )]
     NotAsPlanned { planned: u64, written: u64 },
     #[error("writing the bbolt file")]
     Io(#[from] io::Error),
 }
 
-/// Root and length of a planned file.
+/// The result of the first pass: the root page and the length of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Plan {
     root: u64,
@@ -158,7 +158,7 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes the meta pages and the freelist, which depend only on the plan.
+    /// Writes the meta pages and the freelist, which depend only on the result of the first pass (`plan`).
     ///
     /// # Errors
     /// The output failed.
@@ -183,7 +183,7 @@ impl<W: Write> Writer<W> {
     /// Ends the previous bucket and begins an empty one.
     ///
     /// # Errors
-    /// If the name is empty, too long or out of order, the content differs from the plan, or the output fails.
+    /// If the name is empty, too long or out of order, the content differs from the first pass, or the output fails.
     pub fn bucket(&mut self, name: &[u8]) -> Result<(), WriteError> {
         let root = self.walk.begin(name, &mut |closed| self.pages.write(closed))?;
         self.roots.extend(root);
@@ -194,8 +194,8 @@ impl<W: Write> Writer<W> {
     /// Adds a record to the bucket.
     ///
     /// # Errors
-    /// If there is no bucket, bbolt does not allow these lengths, the key is out of order, the content differs from the plan,
-    /// or the output fails.
+    /// If there is no bucket, bbolt does not allow these lengths, the key is out of order, the content differs from the first
+    /// pass, or the output fails.
     pub fn record(&mut self, key: &[u8], value: &[u8]) -> Result<(), WriteError> {
         if self.pages.level(0).last_key().is_some_and(|last| last >= key) {
             let bucket = self.walk.names.last().map_or_else(String::new, |name| lossy(name));
@@ -217,7 +217,7 @@ impl<W: Write> Writer<W> {
     /// Writes the root bucket and returns the output, which is not flushed.
     ///
     /// # Errors
-    /// If the records differ from the plan, or the output fails.
+    /// If the records differ from those of the first pass, or the output fails.
     pub fn finish(mut self) -> Result<W, WriteError> {
         let root = self.walk.end(&mut |closed| self.pages.write(closed))?;
         self.roots.extend(root);

@@ -75,7 +75,7 @@ impl Auth for Api {
         loop {
             let auth_revision = self.compare_password(&name, password.clone()).await?;
             match self.log_in(name.clone(), &password, auth_revision).await {
-                // Users or roles have changed meanwhile, and perhaps the password. Verify the password again.
+                // Users or roles have changed since the password was verified, and the password may have changed too. Verify it again.
                 Err(LoginError::Propose(ProposeError::Apply(ApplyError::Refused(Refusal::OldRevision)))) => {}
                 Err(LoginError::Propose(error)) => return Err(error.into()),
                 Err(LoginError::Status(status)) => return Err(status),

@@ -150,8 +150,8 @@ impl Api {
         if !self.store.sessions().enforced() {
             return Ok(Caller::Nobody);
         }
-        // Read the auth revision before the token is looked up. Otherwise a change of users could end the login in between, and the
-        // ended login would get the auth revision from after that change.
+        // Read the auth revision before the token is looked up. In the opposite order, a change of users could end the login between
+        // the two steps, and the ended login would then get the new auth revision.
         let auth_revision = self.store.view().auth.revision;
         let user = |name| Caller::User { name, auth_revision };
         match (&credentials.token, &self.auth.jwt) {

@@ -1,5 +1,5 @@
-//! gRPC metadata with facts that etcd's protocol has only in the text of messages. k0s reads this metadata, and etcd's clients
-//! ignore it.
+//! gRPC metadata with facts that etcd's protocol reports only in the text of its messages. k0s reads this metadata, and etcd's
+//! clients ignore it.
 
 use proto::etcdserverpb::AlarmType;
 use tonic::metadata::{MetadataMap, MetadataValue};

@@ -1,4 +1,4 @@
-//! The Lease service. Grants and revocations go through the log. The lessor keeps renewals and remaining times in memory.
+//! The Lease service. Grants and revocations go through the log. Renewals and remaining times are kept only in memory, by the lessor.
 
 use super::Api;
 use super::caller::Credentials;

@@ -37,8 +37,8 @@ use tonic::{Request, Response, Status};
 const SNAPSHOT_BLOB_BYTES: usize = 256 << 10;
 /// Interval at which a transfer of the leadership looks for the new leader.
 const LEADER_LOOKED_UP_EVERY: Duration = Duration::from_millis(10);
-/// Memory that a snapshot needs while it is sent: the current piece, the next two pieces, the rows from which the pieces are
-/// built, and the connection's buffer.
+/// Memory that a snapshot needs while it is sent: the current piece of the file, the next two pieces, the rows from which the
+/// pieces are built, and the connection's buffer.
 const SNAPSHOT_BYTES: usize = 4 * PIECE_BYTES_MAX + (1 << 20);
 
 /// A member's role in its raft group and its position in the log. A store that is not replicated reports itself as the leader,

@@ -1,8 +1,9 @@
 //! Answers reads: ranges, read-only transactions, and ranges in a stream.
 //!
-//! Every reply is a [`Message`]: planned on a view of the store, then encoded from the index and the values. A read that is
-//! short and finds its values in memory is answered at once. Other reads are planned on a thread that may block, and a pin
-//! protects the rows of their view from compaction. A large reply is written in pieces while the client reads it (see `reply`).
+//! Every reply is a [`Message`], which is built in two steps. *Planning* selects the keys in a view of the store, and computes the
+//! reply's length. The reply is then encoded from the index and the values. A read that is short and finds its values in memory is
+//! answered at once. Other reads are planned on a thread that may block, and a pin protects the rows of their view from compaction.
+//! A large reply is written in pieces while the client reads it (see `reply`).
 //!
 //! All replies but the smallest reserve memory from one budget until they are sent. If the budget is used up, a read waits in a
 //! queue. If that queue is full, the read fails with etcd's "too many requests".
@@ -47,16 +48,16 @@ const RESPONSE_RANGE: u32 = 1;
 const RESPONSES: u32 = 3;
 const RANGE_RESPONSE: u32 = 1;
 
-/// A read-only request. Its reply is planned a second time if the first attempt needs the disk or takes too long.
+/// A read-only request. The keys for its reply are selected a second time if the first attempt needs the disk or takes too long.
 pub trait Read: Clone + Send + 'static {
     fn freshness(&self) -> Freshness;
     fn permit(&self, view: &State) -> Result<(), Refusal>;
-    /// An upper bound on the keys that planning visits. Counting may stop once the number exceeds `INLINE_KEYS_MAX`.
+    /// An upper bound on the number of keys that `plan` visits. Counting may stop once the number exceeds `INLINE_KEYS_MAX`.
     fn keys_looked_at(&self, view: &State) -> u64;
     /// An upper bound on the memory needed to sort the reply.
     fn sorting_bytes(&self, view: &State) -> usize;
     fn sorts_values(&self) -> bool;
-    /// Plans the reply. Values are loaded only if the order or a compare needs them.
+    /// Selects the keys for the reply. Values are loaded only if the sort order or a comparison needs them.
     fn plan<V: Values>(
         &self,
         view: &ReadView,
@@ -158,7 +159,7 @@ impl Read for TxnRead {
             // As in etcd, the headers of nested responses have only the revision.
             let header = Some(ResponseHeader { revision: view.revision, ..Default::default() });
             message.append(Message::range(header, range, view).within(RESPONSE_RANGE).within(RESPONSES));
-            // The caller refuses a message that is this long already, so the remaining ranges need not be added.
+            // The message is already too long, and the caller will refuse it, so the remaining ranges need not be added.
             if message.check_len().is_err() {
                 break;
             }
@@ -220,7 +221,7 @@ impl Api {
         self.requests.load(Ordering::Relaxed) > SMALL_REPLIES_MAX
     }
 
-    /// Reserves memory for planning, plans the reply on a thread that may block, and returns it.
+    /// Reserves memory for selecting the reply's keys, selects them on a thread that may block, and returns the reply.
     async fn read_later(&self, read: &impl Read, missed: Missed) -> Result<Encoded, Status> {
         let mut sorted = self.reserve_sorting(read).await?;
         let Missed { bytes } = missed;
@@ -288,7 +289,7 @@ impl Api {
         Ok(if bytes > UNCOUNTED_BYTES_MAX { Some(budget.take(bytes).await?) } else { None })
     }
 
-    /// Adjusts the memory that was reserved for planning to the size of the reply.
+    /// Adjusts the memory reservation, which was made before the keys were selected, to the actual size of the reply.
     fn fit(&self, planning: Option<Reserved>, bytes: usize) -> Option<Reserved> {
         match planning {
             Some(mut reserved) => {
@@ -390,7 +391,7 @@ struct Missed {
     bytes: usize,
 }
 
-/// A planned reply.
+/// A reply whose keys have been selected.
 enum Planned {
     Whole(Encoded),
     Long { view: ReadView, rows: Rows, message: Message, planning: Option<Reserved> },
@@ -494,7 +495,7 @@ impl Iterator for Chunks {
     }
 }
 
-/// A source of values that is never called, because planning a range in key order needs no values.
+/// A source of values that is never called, because no values are needed to select the keys of a range in key order.
 struct Unneeded;
 
 impl Values for Unneeded {

@@ -1,9 +1,10 @@
 //! Encodes replies, either in one step or in pieces while the client reads them.
 //!
 //! A [`Message`] describes a reply: its exact length, and parts that are either bytes or key-values still to be loaded.
-//! It is encoded at once, or by [`Long`] piece by piece from a pinned view, so that a reply of any size takes the memory of a
-//! few pieces. Once the length of a message has been announced, either the whole message is sent or the stream is reset.
-//! [`HeldReply`] is a reply's reservation in the memory budget. It lasts from the planning until the last byte is sent.
+//! It is encoded at once, or by [`Long`] piece by piece from a view that is protected from compaction. So a reply of any size takes
+//! the memory of a few pieces. Once the length of a message has been announced, either the whole message is sent or the stream is
+//! reset. [`HeldReply`] is a reply's reservation in the memory budget. It lasts from the selection of the keys until the last byte
+//! is sent.
 //!
 //! `read` builds the replies, and `server` sends them.
 
@@ -243,13 +244,13 @@ fn record(key_len: usize, version: &Version, shown: Shown) -> KeyValueLen {
     }
 }
 
-/// The messages of a long reply, and the view they are planned on.
+/// The messages of a long reply, and the view of the store from which their keys are selected.
 pub struct LongReply {
     pub store: Store,
     pub view: ReadView,
     pub rows: Rows,
     pub messages: Box<dyn Iterator<Item = Message> + Send>,
-    /// The reservation for the memory that the messages take if their key-values had to be sorted.
+    /// The reservation for the extra memory that the messages need if their key-values had to be sorted.
     pub _sorted: Option<Reserved>,
 }
 
@@ -257,8 +258,8 @@ pub struct LongReply {
 pub enum Rows {
     /// The rows are pinned, so they are not removed until the reply is written.
     Pinned(Pin),
-    /// The rows are pinned only while a message is built, so each message is built in one step. As in etcd, the reply ends with
-    /// an error once this revision is compacted.
+    /// The rows are protected only while one message is built, so each message is built in one step. As in etcd, the reply ends with
+    /// an error once `revision` is compacted.
     Until { revision: i64 },
 }
 
@@ -274,7 +275,7 @@ pub enum Failed {
     Slow(#[from] PinLost),
     #[error("{0} bytes of the message are missing")]
     Length(usize),
-    #[error("the value of row {0} is not as long as its index says")]
+    #[error("the length of the value in row {0} differs from the length in the key index")]
     Value(Location),
 }
 
@@ -296,7 +297,7 @@ struct Writing {
     left: usize,
     /// Length of the previous message, which the connection may still be sending.
     before: usize,
-    /// The reply's memory reservation. It is kept while a thread builds a piece, even if the client has gone meanwhile.
+    /// The reply's memory reservation. It is kept while a thread builds a piece, even if the client disconnects during that time.
     held: HeldReply,
 }
 
@@ -318,7 +319,7 @@ impl Writing {
         }
     }
 
-    /// Writes up to about `bytes_max`, or to the end of the message.
+    /// Writes about `bytes_max` bytes, or fewer if the message ends first.
     fn write(&mut self, bytes_max: usize) -> Result<Bytes, Failed> {
         let mut piece = BytesMut::with_capacity(PIECE_BYTES);
         while piece.len() < bytes_max {

@@ -1,8 +1,8 @@
 //! Logs slow requests of the KV service. Each request is examined here after it has been answered.
 //!
 //! The caller reads the clock before and after the request. A log line is formatted only if it is written. The field names are
-//! etcd's, because people search logs for them. A long reply counts as answered when it is planned, because the speed at which
-//! its client reads says nothing about this server.
+//! etcd's, because people search logs for them. A long reply counts as answered as soon as its keys are selected, because the speed
+//! at which its client reads says nothing about this server.
 
 use super::Api;
 use super::reply::{Counts, Encoded, Outline};
@@ -156,7 +156,7 @@ impl Api {
         });
     }
 
-    /// Logs a slow read with the log message for a slowly applied request, as etcd does. The driver logs that message for writes.
+    /// Logs a slow read as "apply request took too long", as etcd does. The driver logs the same message for slow writes.
     fn slow_read(
         &self,
         prefix: &str,

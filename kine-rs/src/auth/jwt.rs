@@ -37,7 +37,7 @@ impl Default for JwtOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum JwtError {
     #[error(
-        "auth token: sign-method {0:?} is not known; use RS256, PS256, ES256, EdDSA, HS256 or a longer one"
+        "auth token: sign-method {0:?} is not known; use RS256, PS256, ES256, EdDSA, HS256, or a variant with a longer hash, such as RS512"
     )]
     Method(String),
     #[error("auth token: jwt needs pub-key= or priv-key= (HS methods: priv-key=)")]
@@ -52,7 +52,7 @@ pub enum JwtError {
 
 /// The server has only the public key and can't sign.
 #[derive(Debug, thiserror::Error)]
-#[error("the key can only check tokens")]
+#[error("this server has only a public key, so it can verify tokens but cannot sign them")]
 pub struct VerifyOnly;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -271,7 +271,9 @@ fn public_key(file: &[u8]) -> Result<Vec<u8>, String> {
 
 fn pem(file: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Pem, String> {
     let mut blocks = Pem::iter_from_buffer(file).filter_map(Result::ok);
-    blocks.find(|pem| wanted(&pem.label)).ok_or_else(|| "it has no such PEM block".to_owned())
+    blocks
+        .find(|pem| wanted(&pem.label))
+        .ok_or_else(|| "the file has no PEM block of the required type".to_owned())
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, JwtError> {

@@ -35,7 +35,7 @@ impl Default for AuthOptions {
 pub enum OptionsError {
     #[error("auth token {0:?}: the type is neither simple nor jwt")]
     Type(String),
-    #[error("auth token: option {0:?} is not name=value")]
+    #[error("auth token: option {0:?} does not have the form name=value")]
     NoValue(String),
     #[error("auth token: option {0} is given twice")]
     Twice(String),
@@ -73,7 +73,7 @@ impl Tokens {
                 "ttl" if value.is_empty() => {}
                 "ttl" => options.ttl = parse_duration(value).map_err(OptionsError::Ttl)?,
                 _ => tracing::warn!(
-                    "--auth-token: jwt has no option {name}; it has sign-method, pub-key, priv-key and ttl"
+                    "--auth-token: jwt has no option {name}; its options are sign-method, pub-key, priv-key and ttl"
                 ),
             }
         }

@@ -9,7 +9,7 @@ const BYTES_MAX: usize = 72;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HashError {
-    #[error("a password has at most {BYTES_MAX} bytes")]
+    #[error("a password may have at most {BYTES_MAX} bytes")]
     TooLong,
     #[error("the password cannot be hashed: {0}")]
     Bcrypt(bcrypt::BcryptError),

@@ -1,8 +1,8 @@
 //! Logins with simple tokens: the user for which each token stands, and the time at which the token expires.
 //!
-//! Logins are kept only in memory, so a restart ends them. The state machine has no clock. So the driver adds or removes a token
-//! here once the batch with the login or its end is durable, and passes the time as an argument. A token expires when it has not
-//! been used for its time to live.
+//! Logins are kept only in memory, so a restart ends them. The state machine has no clock, so the driver passes the time as an
+//! argument. The driver adds or removes a token here once the batch that begins or ends the login is durable. A token expires when
+//! it has not been used for its time to live.
 
 use crate::batch::SessionChange;
 use std::collections::HashMap;

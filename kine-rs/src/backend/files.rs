@@ -1,5 +1,5 @@
-//! Code for files that several backends share: the row format, images of the index, paths, a store's lock, and the conversion
-//! of a Go kine's table.
+//! Code for files that several backends share: the row format, saved copies of the key index, paths, a store's lock, and the
+//! conversion of a Go kine's table.
 
 pub mod go_kine;
 pub mod image_files;

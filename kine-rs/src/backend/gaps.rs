@@ -15,7 +15,7 @@ pub(super) fn compact_past_gaps(mut state: State) -> State {
     if let Some(revision) = state.last_gap() {
         tracing::warn!(
             revision,
-            "past versions of keys are missing below this revision; older revisions are treated as compacted. The current data is \
+            "some past versions of keys are missing, so all revisions below this one are treated as compacted. The current data is \
              complete"
         );
         state.compact_revision = revision;

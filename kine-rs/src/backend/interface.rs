@@ -50,8 +50,8 @@ pub struct PeerRequest {
 
 /// Tells linearizable reads when the published state is new enough for them.
 pub trait ReadOrder: Send + Sync {
-    /// Registers a read and returns its number. The driver publishes `Event::Readable` with this number, or a higher one, once
-    /// the published state has everything that was durable at the time of this call.
+    /// Registers a read and returns its number. The read can be answered once the published state has everything that was durable at
+    /// the time of this call. The driver then publishes `Event::Readable` with this number or a higher one.
     fn ask(&self) -> u64;
 
     /// Fails if no write could commit now, although reads may work.
@@ -85,8 +85,8 @@ pub trait Deadlines: Send + Sync {
     fn renew(&self, id: i64, ttl_seconds: i64) -> BoxFuture<'static, Result<bool, Unreachable>>;
     /// Returns the time that a lease has left, or `None` if the lease has ended.
     fn left(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Unreachable>>;
-    /// Ends a lease that has expired by this process's clock, so that it can no longer be renewed. If the lease was meanwhile
-    /// renewed through another process or granted anew, returns its remaining time instead.
+    /// Ends a lease that has expired by this process's clock, so that it can no longer be renewed. If another process has already
+    /// renewed the lease, or the lease was granted again, returns its remaining time instead.
     fn end(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Unreachable>>;
 }
 
@@ -104,7 +104,7 @@ pub trait Log: Send {
         None
     }
 
-    /// The format level (`batch::LEVEL`) whose kinds of records every process on this log can read.
+    /// The highest format level (`batch::LEVEL`) that every process on this log can read. A level is a set of kinds of records.
     fn level(&self) -> u32 {
         LEVEL
     }
@@ -168,7 +168,9 @@ pub enum CommitError {
     #[error("the batch is too large for the log")]
     TooLarge,
     /// Nothing of the batch was stored, because the store is stopping while another program holds the database's lock.
-    #[error("the store stops while another program holds the lock of the database")]
+    #[error(
+        "nothing was written, because the store is stopping and another program holds the database's lock"
+    )]
     Stopping,
     /// The content of the disk is unknown after a failed write or fsync, so the process must stop.
     #[error("the database could not be written: {0}")]
@@ -200,7 +202,8 @@ pub trait Rows: Send {
     fn has_shared_pages(&self) -> bool {
         false
     }
-    /// Records that the next start should read the image of the index with this id. The image must already be durable.
+    /// Records that the next start should read the index image (the saved copy of the key index) with this id. The image must
+    /// already be durable.
     fn name_image(&mut self, image: ImageId) -> Result<(), CommitError>;
     /// Does one bounded step of returning unused space to the file system. Returns false if nothing is left to return.
     fn release_space(&mut self) -> Result<bool, CommitError>;
@@ -221,18 +224,19 @@ pub trait Rows: Send {
 
 /// A backend's storage for images of its index, which are copies from which a start can load the index quickly.
 pub trait ImageStore: Send {
-    /// Writes an image and makes it durable, so that `Rows::name_image` can record its id. Fails early once `cancelled` is set.
+    /// Saves a copy of the index and makes it durable, so that `Rows::name_image` can record its id. Fails early once `cancelled`
+    /// is set.
     fn write(&mut self, state: &State, cancelled: &AtomicBool) -> io::Result<ImageId>;
-    /// Replaces the previous image with the new one. Called after the database has recorded the new image's id.
+    /// Replaces the previous saved index with the new one. Called after the database has recorded the id of the new one.
     fn adopt(&mut self) -> io::Result<()>;
-    /// Removes the new image, because the database will not record its id.
+    /// Removes the newly saved index, because the database will not record its id.
     fn discard(&mut self) -> io::Result<()>;
 }
 
-/// The index images of a backend that was opened.
+/// The index images (saved copies of the key index) of an open backend.
 pub struct Images {
     pub store: Box<dyn ImageStore>,
-    /// The location of the first row that the loaded image does not cover. `None` if the state was not read from an image.
+    /// The location of the first row that the loaded copy of the index does not cover. `None` if the start read no saved index.
     pub covered: Option<Location>,
 }
 
@@ -241,7 +245,7 @@ pub trait Storage: Log + Rows {}
 
 impl<T: Log + Rows> Storage for T {}
 
-/// Copies the values that `visit` passes to its callback into a vector of `count` values.
+/// Calls `visit`, and copies the values that it passes to its callback. Returns a vector of `count` values.
 pub fn copied(
     count: usize,
     visit: impl FnOnce(&mut dyn FnMut(usize, &[u8])) -> Result<(), ReadError>,

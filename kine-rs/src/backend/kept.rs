@@ -15,7 +15,8 @@ pub const PIECE_ROWS_MAX: Threshold = Threshold::new(2000, 16);
 /// Bytes of values that are read at a time, unless the caller has a limit of its own.
 pub const PIECE_BYTES_MAX: usize = 4 << 20;
 
-/// The position of a pass. Every call must get the same view, and the caller must keep that view's rows from being removed.
+/// The position of a pass over all rows. Every call must get the same view, and the caller must keep that view's rows from being
+/// removed.
 #[derive(Clone, Copy, Default)]
 pub struct KeptRows {
     next: Location,
@@ -89,7 +90,7 @@ impl Tally {
         self.add_version(row.key, &Version { value_len: row.value.len() as u32, ..row.version });
     }
 
-    /// Fails unless the tallied rows are exactly those that `view` keeps up to revision `upto`. Walks the whole index.
+    /// Fails unless the added rows are exactly those that `view` keeps up to revision `upto`. Walks the whole index.
     pub fn compare(self, view: &State, upto: i64) -> Result<(), ReadError> {
         let mut listed = Tally::default();
         view.kept(|key, version| {
@@ -100,7 +101,9 @@ impl Tally {
         if self == listed {
             Ok(())
         } else if self.rows == listed.rows {
-            Err(ReadError::Damaged("keys, revisions or lengths of its rows differ from the index".to_owned()))
+            Err(ReadError::Damaged(
+                "the keys, revisions or lengths of the stored rows differ from the index".to_owned(),
+            ))
         } else {
             Err(ReadError::Damaged(format!("found {} rows where the index lists {}", self.rows, listed.rows)))
         }

@@ -22,7 +22,7 @@ pub struct Hasher<'a> {
     empty: bool,
     crc: u32,
     buffer: Vec<u8>,
-    /// The count and hash of the rows that were added so far and that the index also lists.
+    /// The count and hash of the rows that were added so far. Only rows that the index also lists are included.
     taken: Tally,
 }
 
@@ -32,8 +32,8 @@ impl<'a> Hasher<'a> {
         Hasher { empty: state.count(Span::ALL, upto) == 0, ..Hasher::compacting(state, upto) }
     }
 
-    /// Creates a hasher for the hash that etcd takes while it compacts `state` to `upto`. Unlike in `new`, `empty` is always
-    /// false: if no key is live, the compaction keeps at least the tombstones of `upto`.
+    /// Creates a hasher for the hash that etcd computes while it compacts `state` to revision `upto`. Unlike in `new`, the field
+    /// `empty` is always false: even if no key is live, the compaction keeps at least the tombstones of revision `upto`.
     pub fn compacting(state: &'a State, upto: i64) -> Self {
         Hasher {
             state,

@@ -81,7 +81,7 @@ impl Pins {
     /// Returns the compact revision up to which rows may be removed: `published`, or the lowest pinned revision if that is
     /// lower. Also expires pins that were left untouched or held for too long.
     pub fn removable(&self, published: i64, now: Instant) -> i64 {
-        // Set the flag before reading the pins, so that a pin that ends meanwhile still wakes the driver.
+        // Set the flag before reading the pins, so that a pin that ends while they are read still wakes the driver.
         self.0.awaited.store(true, Ordering::SeqCst);
         let mut lowest = published;
         self.all().retain(|pin| {

@@ -88,7 +88,8 @@ struct Replicated {
     metrics: Arc<Members>,
     /// The revision, next location and checksum at the end of the history so far. The next committed batch must continue from here.
     link: Link,
-    /// Batches that this member has appended and whose outcome is not known yet, each with the end of the history after it.
+    /// Batches that this member has appended and whose outcome is not known yet. The `Link` of each batch has the revision, next
+    /// location and checksum after that batch.
     appended: VecDeque<(raftstore::Ticket, Arc<Batch>, Link)>,
     /// Events from the log that are queued behind the batches in `unstored`.
     events: VecDeque<raftstore::Event>,
@@ -105,9 +106,9 @@ struct Replicated {
     synced: u64,
     /// The member was started with `force_new_cluster`, to continue alone with its own data.
     is_forced: bool,
-    /// After such a forced start, the member has skipped a log entry that belongs to another history.
+    /// True if this member has skipped a log entry that does not continue its data. That happens only with `force_new_cluster`.
     has_skipped: bool,
-    /// True if the driver's last turn has replaced this member's data, because the data differed from the majority's.
+    /// True if the last pass of the driver's loop has replaced this member's data, because the data differed from the majority's.
     is_repaired: bool,
     /// There is no other member.
     is_alone: bool,
@@ -117,7 +118,7 @@ struct Replicated {
     level: u32,
 }
 
-/// A batch that a quorum has in its logs.
+/// A batch that is stored in the logs of a quorum of members.
 struct Final {
     applied: Applied,
     batch: Arc<Batch>,
@@ -198,7 +199,7 @@ impl Replicated {
     fn install(&mut self, install: Install) -> State {
         self.know(&install.membership);
         let failed = |error: &dyn std::fmt::Display| -> ! {
-            stop_process(&format!("the store of another member cannot be installed: {error}"))
+            stop_process(&format!("cannot install the data that was received from another member: {error}"))
         };
         let incoming = install.snapshot.into_any().downcast::<Incoming>();
         let incoming = incoming.expect("the mailbox has made the sink");
@@ -239,7 +240,7 @@ impl Log for Replicated {
     }
 
     /// A lone member has only one batch in flight. Its log syncs batches one after the other, so more batches would gain nothing.
-    /// With one batch, all commands that arrive during a sync share the next batch and its fixed cost.
+    /// With one batch, all commands that arrive during a sync go into the next batch, and share the cost of its sync.
     fn in_flight_max(&self) -> usize {
         let most = if self.is_alone { 1 } else { BATCHES_IN_FLIGHT_MAX };
         // Allow one more batch while a batch waits for disk space, so that later commands are refused at once.
@@ -247,7 +248,7 @@ impl Log for Replicated {
     }
 
     fn begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), NotNow> {
-        // When a turn begins, the published state has every batch that was stored.
+        // When the driver begins a turn (one pass of its loop), the published state has every batch that was stored.
         let mailbox = self.mailbox.clone();
         mailbox.pulse.turn();
         if std::mem::take(&mut self.is_repaired) {
@@ -376,7 +377,10 @@ impl Replicated {
         let checked = self.link.check(&batch, follows);
         if self.is_forced && self.is_alone && (self.has_skipped || checked.is_err()) {
             if !std::mem::replace(&mut self.has_skipped, true) {
-                tracing::warn!(index, "skipping the rest of the raft log, which belongs to another history");
+                tracing::warn!(
+                    index,
+                    "skipping the rest of the raft log, because it does not continue this member's data"
+                );
             }
             return Batch { term: batch.term, ..Batch::default() };
         }

@@ -157,7 +157,7 @@ pub fn open(Options { address, health }: &Options) -> Result<Opened, Failure> {
     let Started { identity, loaded: Loaded { state, place }, size, last_batch } =
         handle.block_on(start(&address, health))?;
     let shared = Arc::new(Shared::new(place, identity.cluster_id, size, health.clone()));
-    // Give leases a grace period: before this start, no process may have been running to renew them.
+    // Give leases a grace period, because perhaps no process was running to renew them before this start.
     shared.disturbances.note();
     handle.spawn(follow::run(address.clone(), shared.clone()));
     handle.spawn(tend::run(address.clone(), shared.clone()));
@@ -223,8 +223,8 @@ async fn start(address: &Address, health: &Health) -> Result<Started, Failure> {
         let attempt = async {
             let mut connection = first_connection(address).await?;
             rivals.find(address).await.map_err(|rivalry| {
-                // Require the newest batch that any of the servers has. This process may have missed the failover, so its own last batch
-                // does not show which server is current.
+                // Continue only on a server that has the newest batch of all servers. This process may have missed the failover, so its own
+                // last batch does not show which server is current.
                 last_batch::raise_floor(address, rivalry.cluster_id, rivalry.furthest);
                 rivalry.failure
             })?;

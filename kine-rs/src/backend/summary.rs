@@ -19,7 +19,7 @@ pub struct Summary {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the copy differs from its source: {copy:?} instead of {original:?}. The source remains the store in use"
+    "the copy differs from its source: {copy:?} instead of {original:?}. The source stays in use as the datastore"
 )]
 pub struct CopyDiffers {
     original: Summary,

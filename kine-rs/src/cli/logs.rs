@@ -134,7 +134,7 @@ impl Style {
             level: level(&Level::WARN),
             time: time(OffsetDateTime::now_utc()),
             caller: caller(file!(), line!()),
-            message: format!("the console was not read, so {lost} log lines were lost"),
+            message: format!("the console output was not read fast enough, so {lost} log lines were lost"),
             fields: Vec::new(),
         };
         match self {

@@ -26,26 +26,26 @@ impl Default for Database {
         Database {
             append_seconds: time(
                 "kine_database_append_seconds",
-                "Time of the round trip that stores a batch",
+                "Duration of the database round trip that stores a batch of writes",
             ),
             batch_rows: histogram(
                 &registry,
                 "kine_database_batch_rows",
-                "Changes of keys that one round trip has stored",
+                "Number of key changes stored in one database round trip",
                 (1.0, 2.0, 13),
             ),
             lock_seconds: time(
                 "kine_database_lock_seconds",
-                "Time that this process has waited for the others to append",
+                "Time that this process has waited for other processes to finish their writes",
             ),
             lag_seconds: time(
                 "kine_database_lag_seconds",
-                "Time from noticing a batch of another process until it is visible here",
+                "Time from noticing the writes of another process until this process serves them",
             ),
             outrun: counter(
                 &registry,
                 "kine_database_outrun_total",
-                "Batches that were evaluated again, because another process was faster",
+                "Batches of writes that were evaluated again, because another process wrote first",
             ),
             outages: counter(
                 &registry,

@@ -213,7 +213,8 @@ impl Method {
         self.unary
     }
 
-    /// True for a unary method, except for the methods that read or write keys. Those methods write more detailed log lines.
+    /// True for a unary method that does not read or write keys. The methods for keys are excluded because they write their own,
+    /// more detailed log lines.
     pub fn is_unary_beside_keys(&self) -> bool {
         self.unary_beside_keys
     }

@@ -24,8 +24,7 @@ pub struct Members {
     not_sent: IntCounterVec,
     not_received: IntCounterVec,
     round_trip_seconds: HistogramVec,
-    /// Cached handles of the traffic metrics for each other member. Every message is counted, so the labels are looked up only
-    /// once.
+    /// Cached handles of the traffic metrics for each other member. They avoid a lookup of the labels for every message.
     traffic: Mutex<BTreeMap<u64, Traffic>>,
     heartbeats_not_sent: IntCounter,
     active: IntGaugeVec,
@@ -71,25 +70,25 @@ impl Default for Members {
             register(&registry, HistogramVec::new(options, &[label]).expect("the names are valid"))
         };
         let written_bytes = Gauge::new("etcd_disk_wal_write_bytes_total", "Bytes written to the log");
-        let active = Opts::new("etcd_network_active_peers", "Members that are connected to this one");
+        let active = Opts::new("etcd_network_active_peers", "Members that are connected to this member");
         Members {
             written_bytes: register(&registry, written_bytes.expect("the name is valid")),
             write_seconds: histogram(
                 &registry,
                 "etcd_disk_wal_write_duration_seconds",
-                "Time to write a batch to the log, without its sync",
+                "Time to write a batch of entries to the raft log, not counting the fsync",
                 DISK_BUCKETS,
             ),
             sync_seconds: histogram(
                 &registry,
                 "etcd_disk_wal_fsync_duration_seconds",
-                "Time to sync a batch in the log",
+                "Time to fsync a batch of entries in the raft log",
                 DISK_BUCKETS,
             ),
             checkpoint_sync_seconds: histogram(
                 &registry,
                 "etcd_snap_fsync_duration_seconds",
-                "Time to sync the record that lets the log begin at a later entry",
+                "Time to fsync a checkpoint, which allows older raft log entries to be removed",
                 DISK_BUCKETS,
             ),
             snapshot_sync_seconds: histogram(
@@ -114,7 +113,7 @@ impl Default for Members {
             heartbeats_not_sent: counter(
                 &registry,
                 "etcd_server_heartbeat_send_failures_total",
-                "Heartbeats of this member, as the leader, that were dropped",
+                "Heartbeats that this member could not send while it was the leader",
             ),
             round_trip_seconds: times(
                 "etcd_network_peer_round_trip_time_seconds",

@@ -135,7 +135,7 @@ impl Requests {
             slow_applies: counter(
                 registry,
                 "etcd_server_slow_apply_total",
-                "Commands whose applying took longer than --warning-apply-duration",
+                "Commands that took longer to apply than --warning-apply-duration",
             ),
         }
     }

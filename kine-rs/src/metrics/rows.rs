@@ -50,7 +50,8 @@ impl Rows {
     pub(super) fn new(registry: &Registry) -> Self {
         let labels = ["error_code", "name"];
         let totals = counters(registry, "kine_sql_total", "Accesses to the database", &labels);
-        let times = histogram_opts("kine_sql_time_seconds", "Time of accesses to the database", DISK_BUCKETS);
+        let times =
+            histogram_opts("kine_sql_time_seconds", "Duration of accesses to the database", DISK_BUCKETS);
         let times = register(registry, HistogramVec::new(times, &labels).expect("the names are valid"));
         let access = |name| Access {
             name,
@@ -78,10 +79,10 @@ impl Rows {
             compaction_pause_ms: histogram(
                 registry,
                 "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-                "Time of a commit that drops compacted rows",
+                "Duration of a commit that drops compacted rows",
                 (1.0, 2.0, 13),
             ),
-            reads: gauge("etcd_mvcc_db_open_read_transactions", "Reads of the database in flight"),
+            reads: gauge("etcd_mvcc_db_open_read_transactions", "Database reads in progress"),
             defragment_seconds: histogram(
                 registry,
                 "etcd_disk_backend_defrag_duration_seconds",

@@ -18,12 +18,12 @@ pub fn stop_process(reason: &str) -> ! {
 pub fn stop_removed_member() -> ! {
     console::stop_process(
         "stopping",
-        "this member was removed from the cluster; to join again it needs an empty directory",
+        "this member was removed from the cluster; to join again, it needs an empty data directory",
     )
 }
 
-/// Installs a panic hook that ends the process when an invariant is broken. The hook first removes the index images, because they
-/// may have the same fault as the index in memory. The next start then builds the index from the rows.
+/// Installs a panic hook that ends the process when an invariant is broken. The hook first removes the saved copies of the key
+/// index, because they may have the same fault as the index in memory. The next start then builds the index from the rows.
 pub fn stop_at_broken_invariants() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -32,8 +32,8 @@ pub fn stop_at_broken_invariants() {
             if !is_broken_invariant(panic) {
                 return report(panic);
             }
-            // A new image may be renamed to the old image's name meanwhile. So remove the new image first, by going in reverse name
-            // order.
+            // Another thread may rename a newly saved index to the old file's name during this loop. So remove the new file first, by
+            // going in reverse name order.
             for image in IMAGES.lock().unwrap_or_else(PoisonError::into_inner).iter().rev() {
                 // The file may not exist.
                 std::fs::remove_file(image).ok();
@@ -45,7 +45,7 @@ pub fn stop_at_broken_invariants() {
     });
 }
 
-/// Registers an index image for `stop_at_broken_invariants` to remove.
+/// Registers the file of a saved key index, so that `stop_at_broken_invariants` removes it.
 pub fn note_image(path: &Path) {
     IMAGES.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned());
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 /// Nice value of background threads. They still get about a tenth of a busy core.
 const BACKGROUND_NICE: i32 = 10;
-/// Time slice of a background thread while other threads wait. A write passes through several threads, and each could otherwise
-/// wait for the kernel's default slice of three milliseconds. Before Linux 6.12 this has no effect.
+/// Time slice of a background thread while other threads wait for the CPU. It is short because a write passes through several
+/// threads, and each of them could otherwise wait for the kernel's default slice of three milliseconds. Before Linux 6.12 this
+/// has no effect.
 const BACKGROUND_SLICE: Duration = Duration::from_micros(100);
 /// I/O priority of background threads: the lowest level of the best-effort class. The idle class would starve on a busy disk.
 const BACKGROUND_IO: libc::c_int = 2 << 13 | 7;
@@ -67,8 +68,8 @@ mod tests {
     use crate::config::SERVING_NICE;
     use std::thread::spawn;
 
-    /// Calls `serve_first` on a thread with the nice value `before`. Returns the nice values of that thread and
-    /// of its child thread.
+    /// Calls `serve_first` on a thread whose nice value is `before`. Returns the resulting nice values of that thread and of a
+    /// thread that it starts.
     fn after_serving(before: i32) -> [Option<i32>; 2] {
         let serve = move || {
             assert!(schedule(before, Duration::ZERO));

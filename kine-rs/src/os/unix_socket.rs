@@ -17,7 +17,7 @@ pub fn bind(path: &Path) -> Result<UnixListener> {
     if path.metadata().is_ok_and(|found| !found.file_type().is_socket()) {
         return Err(Error::new(
             ErrorKind::AlreadyExists,
-            "the path exists but is not a socket; it was left untouched, use another path",
+            "the path exists but is not a socket; it was left untouched. Use another path",
         ));
     }
     match UnixStream::connect(path) {

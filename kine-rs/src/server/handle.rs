@@ -24,7 +24,7 @@ pub struct Handle {
 
 impl Handle {
     /// Serves a non-blocking listener until `closed` is true. Then the requests in flight are answered and all watches end. New
-    /// connections wait in the listener's backlog, where the owner of a clone of the listener can accept them.
+    /// connections then wait in the listener's backlog, so that other code with a clone of the listener can accept them.
     pub fn serve(
         &self,
         listener: UnixListener,

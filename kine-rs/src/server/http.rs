@@ -127,7 +127,10 @@ fn variables() -> String {
 /// Reports each member's position in the raft log. etcd has no such path, so etcd's clients must ask each member separately.
 async fn members_progress(api: &Api) -> Response<Body> {
     if api.store.group().is_none() {
-        return text(StatusCode::NOT_FOUND, "this store has one member\n");
+        return text(
+            StatusCode::NOT_FOUND,
+            "this datastore is not a raft group, so it has no members to report\n",
+        );
     }
     match api.store.progress().await {
         Some(progress) => {

@@ -1,4 +1,4 @@
-//! Traffic between the members of a raft group that is not raft: requests to the leader, and comparisons of data.
+//! Traffic between the members of a raft group, other than raft's own messages: requests to the leader, and comparisons of data.
 
 pub mod comparison;
 pub mod leader;

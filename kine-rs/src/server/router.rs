@@ -49,7 +49,7 @@ impl Router {
         self.serves == Serves::Everything
     }
 
-    /// Returns the router for one connection, and the slot for a session that takes the connection over.
+    /// Returns the router for one connection, and a slot in which a WebSocket session can register to take over the connection.
     pub fn of_client(self, client: Client) -> (Self, TakenOver) {
         let (calls, taken_over) = self.calls.of_client(client);
         (Router { calls, ..self }, taken_over)

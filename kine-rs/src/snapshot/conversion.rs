@@ -32,7 +32,9 @@ use std::sync::Arc;
 pub enum ConversionError {
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error("the store has {0} members, and a SQLite database cannot be shared: remove the others first")]
+    #[error(
+        "the store has {0} members, and a SQLite database cannot be shared: remove the other members first"
+    )]
     Members(usize),
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
@@ -80,7 +82,7 @@ pub fn to_sqlite(member: &RaftOptions) -> Result<(), ConversionError> {
     Ok(())
 }
 
-/// True if a conversion has made the database the store, but has not finished removing the member's files.
+/// True if a conversion to SQLite was interrupted: the database is already the store, but files of the raft member still exist.
 pub fn is_incomplete(member: &RaftOptions) -> bool {
     unfinished_log(member).exists()
 }
@@ -94,7 +96,10 @@ pub fn complete(member: &RaftOptions) -> io::Result<()> {
     if database.exists() {
         if sqlite_has_data(&member.database) {
             let (other, own) = (member.database.display(), database.display());
-            let text = format!("{other} is in the way of {own}, which contains the store: move {other} away");
+            let text = format!(
+                "the datastore is in {own} and must be moved to {other}, but that file already contains data: move \
+             {other} away"
+            );
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
         }
         let rows = rows_directory(&member.database);

@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 const SNAP: &str = "member/snap";
 const RETIRED: &str = "member/snap.retired";
 /// Content of the file that `retire` puts in place of the directory `SNAP`.
-const NOTICE: &str = "the data of this etcd was taken over, and is outdated. To use it all the same, and lose every later write, \
-                      replace the file member/snap by the directory member/snap.retired";
+const NOTICE: &str = "the data of this etcd was taken over, and is outdated. To use it anyway, replace the file member/snap with the \
+ directory member/snap.retired. All writes since the takeover are then lost";
 
 /// Kinds of records in etcd's log.
 const METADATA: u64 = 1;
@@ -35,14 +35,14 @@ pub enum EtcdDirError {
     #[error("{path} is damaged at byte {offset}")]
     Log { path: PathBuf, offset: u64 },
     #[error(
-        "the etcd in {dir} was not stopped properly, and its last writes are only in its log: start and stop it once more"
+        "the etcd in {dir} was not stopped properly, and its last writes are only in its log: start and stop that etcd once more"
     )]
     NotStopped { dir: PathBuf },
     #[error("{path}: {error}")]
     Restore { path: PathBuf, error: Box<RestoreError> },
 }
 
-/// The member of an etcd cluster that a directory belongs to.
+/// The data directory of a real etcd, with facts about the member that it belongs to.
 pub struct EtcdDir {
     dir: PathBuf,
     image: Image,

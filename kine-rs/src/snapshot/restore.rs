@@ -34,7 +34,9 @@ pub struct Restore {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the revision {revision}, raised by {by}, is above {FOREIGN_REVISION_MAX}")]
+#[error(
+    "the revision {revision} plus the requested increase of {by} is above the limit of {FOREIGN_REVISION_MAX}"
+)]
 pub struct RevisionTooHigh {
     revision: i64,
     by: u64,
@@ -48,7 +50,9 @@ pub enum RestoreError {
     Database(#[from] OpenError),
     #[error("record {main}/{sub}: not a KeyValue")]
     Value { main: i64, sub: i64 },
-    #[error("record {main}/{sub}: it says mod revision {found}, create revision {create}, version {version}")]
+    #[error(
+        "record {main}/{sub} has inconsistent values: mod revision {found}, create revision {create}, version {version}"
+    )]
     Revisions { main: i64, sub: i64, found: i64, create: i64, version: i64 },
     #[error(transparent)]
     Revision(#[from] RevisionTooHigh),
@@ -85,7 +89,7 @@ pub fn restore(
     restore_with(source, endpoint, how, &mut std::iter::empty())
 }
 
-/// One revision that is newer than a snapshot, as a watch of all keys has reported it.
+/// A revision that is newer than the snapshot, with the events that a watch of all keys has reported for it.
 pub struct Later {
     pub events: Vec<Event>,
     /// The granted TTL in seconds of each lease that the events refer to, by lease id.

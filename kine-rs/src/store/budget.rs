@@ -14,10 +14,10 @@ pub const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 pub struct Budget {
     bytes_max: usize,
     free: Semaphore,
-    /// The common part: the first three quarters of the budget. Each connection may use the last quarter for only one of its
-    /// reservations.
+    /// The common part: the first three quarters of the budget, which any reservation may use. Each connection may use the last
+    /// quarter for only one reservation at a time.
     common: Semaphore,
-    /// Bytes that are counted beyond `bytes_max`.
+    /// Bytes in use that exceed `bytes_max`.
     owed: AtomicUsize,
     waiting: AtomicUsize,
     waiting_max: usize,
@@ -119,8 +119,8 @@ impl Reserved {
 /// One quarter (1 / `KEPT_PART`) of a limit is reserved for users that currently use little of the limit.
 const KEPT_PART: usize = 4;
 
-/// True if a user that holds `own` slots may take another, while `used` of `max` slots are taken. The last quarter is reserved
-/// for users with few slots, so that one user cannot starve the others.
+/// True if a user that already holds `own` slots may take another slot. `used` of the `max` slots are taken in total. The last
+/// quarter is reserved for users with few slots, so that one user cannot starve the others.
 pub fn has_place(used: usize, max: usize, own: usize) -> bool {
     const FEW: usize = 16;
     let kept = if own < FEW { 0 } else { max / KEPT_PART };
@@ -142,7 +142,7 @@ struct User {
     budget: Arc<Budget>,
     /// Number of reservations that the connection holds or waits for.
     entries: AtomicUsize,
-    /// A single permit, which lets one of the connection's reservations exceed the common part of the budget.
+    /// A single permit, which lets one of the connection's reservations use the last quarter of the budget.
     right: Semaphore,
 }
 
@@ -191,12 +191,12 @@ impl Share {
     }
 }
 
-/// One reservation of a connection, from the time that it begins to wait.
+/// One reservation of a connection. It exists both while the reservation waits and after it is granted.
 struct Entry {
     user: Arc<User>,
-    /// True if this reservation holds the connection's permit to exceed the common part.
+    /// True if this reservation holds the connection's one permit to use the last quarter of the budget.
     has_right: bool,
-    /// Bytes that this reservation has taken from the common part.
+    /// Bytes that this reservation has taken from the common part (the first three quarters of the budget).
     common: usize,
 }
 
@@ -206,14 +206,14 @@ impl Entry {
         Entry { user: user.clone(), has_right: false, common: 0 }
     }
 
-    /// The bytes to take from the common part for `more` bytes. The result is capped, because a reservation can be larger than the
-    /// whole common part.
+    /// The bytes to take from the common part (the first three quarters of the budget) when the reservation grows by `more` bytes.
+    /// The result is capped, because a reservation can be larger than the whole common part.
     fn wanted(&self, more: usize) -> usize {
         more.min(common_bytes(self.user.budget.bytes_max) - self.common)
     }
 
-    /// Tries to take `more` bytes from the common part. A reservation that has the connection's permit succeeds even if the bytes are
-    /// not free.
+    /// Tries to take `more` bytes from the common part (the first three quarters of the budget). A reservation that has the
+    /// connection's permit to use the last quarter succeeds even if those bytes are not free.
     fn try_cover(&mut self, more: usize) -> bool {
         if !self.has_right {
             self.has_right = self.user.right.try_acquire().map(SemaphorePermit::forget).is_ok();
@@ -228,7 +228,8 @@ impl Entry {
         is_covered || self.has_right
     }
 
-    /// Waits until the common part has room, or until the connection's one permit to exceed the common part is free.
+    /// Waits until the first three quarters of the budget have room, or until the connection's one permit to use the last quarter
+    /// is free.
     async fn cover(&mut self, more: usize) {
         if !self.try_cover(more) {
             let wanted = self.wanted(more);

@@ -29,7 +29,7 @@ pub struct ValueCache {
 #[derive(Default)]
 struct Shard {
     slots: HashMap<Location, Slot, foldhash::fast::RandomState>,
-    /// The eviction queue. It may also list locations that were removed from the cache, but never more of them than cached locations.
+    /// The eviction queue. It may also list locations that are no longer cached, but these never outnumber the cached locations.
     order: VecDeque<Location>,
     bytes: usize,
 }

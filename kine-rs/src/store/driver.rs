@@ -55,8 +55,8 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Most commands in one batch. Further commands wait for the next batch.
 const BATCH_COMMANDS_MAX: Threshold = Threshold::new(4096, 2);
-/// Size at which a batch is closed, which bounds the duration and the memory of a commit. For each command, two sizes are added:
-/// the size of its reply, and the larger of the command's size and the size of its rows.
+/// Size at which a batch takes no more commands. This bounds the duration and the memory of a commit. Each command counts with
+/// the size of its reply, plus its own size or the size of its rows, whichever is larger.
 const BATCH_BYTES_MAX: Threshold = Threshold::new(8 << 20, 16 << 10);
 /// Time without a new batch after which the driver assumes that no command is on its way.
 const QUIET_AFTER: Duration = Duration::from_millis(1);
@@ -70,7 +70,7 @@ enum Load {
     Busy,
     /// Commands may be waiting, but the log accepts no further batch until an earlier batch is durable.
     Blocked,
-    /// No command waits, but clients were answered a moment ago.
+    /// No command waits, but clients were answered a moment ago, so new commands may arrive soon.
     Lull,
     /// No command waits, and none is expected.
     Idle,
@@ -100,7 +100,7 @@ pub struct Driver {
     /// The quota, for the log message when an alarm is raised. 0 means no quota.
     pub quota_bytes: u64,
     pub pins: Pins,
-    /// Writes images of the index for the next start. `None` if the store does not outlive the process.
+    /// Saves copies of the key index, which make the next start faster. `None` if the store does not outlive the process.
     pub indexer: Option<Indexer>,
     pub hashing: Hashing,
     /// The memory budget for replies to writes.
@@ -182,7 +182,7 @@ struct Flight {
 struct Round {
     answers: Vec<(Proposal, Outcome)>,
     hashes: Vec<Before>,
-    /// The size of the round, counted as described at `BATCH_BYTES_MAX`.
+    /// The size of these commands, counted as described at `BATCH_BYTES_MAX`.
     bytes: usize,
 }
 
@@ -270,8 +270,8 @@ impl Driver {
         self.work.in_flight.len() < self.storage.in_flight_max()
     }
 
-    /// Takes the next command, and skips commands whose client has given up. Such a request may have been sent again and
-    /// answered, and the stored reply may be forgotten by now. Evaluating the skipped command could then apply the request twice.
+    /// Takes the next command, and skips commands whose client no longer waits. Evaluating such a command could apply its request
+    /// twice: the request may have been sent again and executed, and the stored reply that would reveal this may be gone by now.
     fn next_command(&mut self) -> Option<Proposal> {
         std::iter::from_fn(|| self.work.next.pop_front().or_else(|| self.mailbox.try_recv().ok()))
             .find(|proposal| !proposal.reply.as_ref().is_some_and(oneshot::Sender::is_closed))
@@ -342,7 +342,7 @@ impl Driver {
             };
             round.answers.push((proposal, outcome));
             if let Some(detail) = unreadable {
-                // The command may be half applied, so the whole round is undone.
+                // The command may be half applied, so all commands of this batch are undone.
                 self.roll_back();
                 fail(&mut round, || ApplyError::Read(ReadError::Io(detail.clone())));
                 break;
@@ -370,13 +370,13 @@ impl Driver {
         if let Command::LeaseExpire { id, .. } = command
             && !self.lessor.has_expired(*id)
         {
-            // The lease got a new deadline while the command waited, because another member was the leader meanwhile.
+            // The lease must not expire: while this command waited, another member was the leader, and the lease got a new deadline.
             return Err(ApplyError::LeaseNotFound(*id));
         }
         if command.level() > self.storage.level() {
             return Err(ApplyError::OldMember);
         }
-        // While replies to writes that clients have not read yet exceed their memory budget, only small replies are allowed.
+        // If the unread replies to earlier writes exceed their memory budget, only small replies are allowed.
         let crowded = self.replies.is_overdrawn()
             || forwarded.as_ref().is_some_and(|forwarded| forwarded.wants_small_reply);
         self.machine.reply_bytes_max = if crowded { UNCOUNTED_BYTES_MAX } else { REPLY_BYTES_MAX };
@@ -398,9 +398,9 @@ impl Driver {
             ApplyError::ReplyTooLarge if crowded => ApplyError::Busy,
             error => error,
         })?;
-        // Keep the reply in case the request is sent again. A command without effects can simply be evaluated again, so its reply
-        // is kept only if this request is already a retry. The client may then get this reply before another attempt of the request
-        // arrives.
+        // Store the reply in case the request is sent again. A command without effects can simply be evaluated again, so its reply is
+        // stored only if this request is already a retry. In that case, another attempt of the request may still arrive after the
+        // client has received this reply.
         if let Some(forwarded) = forwarded
             && (self.machine.has_changed() || forwarded.is_repeated)
             && !command.is_unfinished(&self.machine.state)
@@ -481,7 +481,7 @@ impl Driver {
         }
     }
 
-    /// Answers a round whose effects could not be appended.
+    /// Answers the commands of a batch that could not be appended.
     fn refuse(&mut self, mut round: Round, error: impl Fn() -> ApplyError) {
         self.roll_back();
         fail(&mut round, error);
@@ -499,7 +499,7 @@ impl Driver {
         self.complete_durable();
     }
 
-    /// Answers the commands of a batch whose outcome stays unknown.
+    /// Answers the commands of a batch with an error, because it cannot be determined whether the batch was stored.
     fn give_up(&mut self, ticket: Ticket) {
         let first = self.work.in_flight.partition_point(|flight| flight.ticket.is_none_or(|at| at < ticket));
         let unresolved = self.work.in_flight.split_off(first);
@@ -560,7 +560,7 @@ impl Driver {
         let mut answers = Vec::with_capacity(round.answers.len());
         for (proposal, outcome) in round.answers {
             match (outcome, proposal) {
-                // The command has more steps to do. Queue the next step behind the commands that have arrived meanwhile.
+                // The command has more steps to do. Queue its next step behind the commands that have arrived since this step was evaluated.
                 (Ok(_), proposal) if proposal.command.is_unfinished(&self.published.load()) => {
                     self.work.next.extend(
                         std::iter::from_fn(|| self.mailbox.try_recv().ok()).take(BATCH_COMMANDS_MAX.get()),
@@ -589,7 +589,7 @@ impl Driver {
         for mut flight in lost.into_iter().rev() {
             for (proposal, _) in &mut flight.round.answers {
                 if let Some(forwarded) = &mut proposal.forwarded {
-                    // The member that forwarded the request may have got an answer from another leader meanwhile.
+                    // The member that forwarded the request may have got an answer from another leader since then.
                     forwarded.is_repeated = true;
                 }
             }
@@ -597,7 +597,7 @@ impl Driver {
         }
     }
 
-    /// Puts the commands of a round back at the front of the queue.
+    /// Puts the commands of a batch back at the front of the queue.
     fn order_again(&mut self, round: Round) {
         let proposals = round.answers.into_iter().rev().map(|(proposal, _)| proposal);
         proposals.for_each(|proposal| self.work.next.push_front(proposal));
@@ -669,7 +669,7 @@ impl Driver {
     }
 }
 
-/// Replaces the successful replies of a round with an error, because the round's effects could not be stored.
+/// Replaces the successful replies in a batch with an error, because the batch could not be stored.
 fn fail(round: &mut Round, error: impl Fn() -> ApplyError) {
     round.hashes.clear();
     for (_, outcome) in &mut round.answers {

@@ -41,13 +41,13 @@ const LEADER_WAIT_MAX: Duration = REQUEST_TIMEOUT;
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Time limit of a request that goes through all rows: a physical compaction, or a hash.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(600);
-/// Time for this member's driver to answer a request after another member has become the leader. The wait is needed because a
-/// large reply is not stored for retries, so only this driver has that reply.
+/// Time that a request still waits for this member's driver after another member has become the leader. The wait is needed
+/// because a large reply is not stored for retries, so only this driver has that reply.
 const DEPOSED_WAIT_MAX: Duration = Duration::from_millis(300);
 /// Time for this member to apply all batches that the leader had published when the leader answered.
 const CATCH_UP_MAX: Duration = REQUEST_TIMEOUT;
-/// Replaces `CATCH_UP_MAX` for a lease renewal. It is short because later renewals on the same stream wait meanwhile, and their
-/// leases must not expire.
+/// Used instead of `CATCH_UP_MAX` for a lease renewal. It is short because later renewals on the same stream wait behind this
+/// one, and their leases must not expire.
 const RENEWAL_CATCH_UP_MAX: Duration = Duration::from_millis(100);
 /// Pause before a request is sent again.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
@@ -116,8 +116,8 @@ impl Store {
     }
 
     /// Returns a handle for serving one request of another member. The handle neither forwards nor retries requests, and its response
-    /// headers name the other member. The request may lead to at most one successful command, because a retry of the request gets the
-    /// reply of that command.
+    /// headers name the other member. The request must not run more than one successful command, because a retry of the request is
+    /// answered with the stored reply of a single command.
     pub fn serving(&self, origin: Origin) -> Store {
         Store { origin: Some(Arc::new(origin)), ..self.clone() }
     }
@@ -279,8 +279,8 @@ impl Store {
         }
     }
 
-    /// For a forwarded request that begins now: completes when the request must be dropped without an answer, which is after a timeout
-    /// or a change of the leader.
+    /// Completes when a forwarded request that begins now must be dropped without an answer. That happens after a timeout or a
+    /// change of the leader.
     pub(crate) async fn serving_ends(&self) {
         let Some(forwarding) = &self.inner.forwarding else { return pending().await };
         self.interrupted(forwarding, ServedBy::ThisMember, Instant::now(), SCAN_WAIT_MAX).await;

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 
 /// Time limit of `Store::absorbed` while this member's disk is full.
 const FULL_PATIENCE: Duration = Duration::from_millis(100);
-/// Election timeouts without a leader after which streams that require a leader are ended, as in etcd.
+/// Streams that require a leader are ended after this many election timeouts without a leader, as in etcd.
 const LOST_AFTER_ELECTIONS: u32 = 3;
 
 impl Store {
@@ -93,7 +93,7 @@ impl Store {
         }
     }
 
-    /// Completes when no leader has been known for three elections.
+    /// Completes when no leader has been known for three election timeouts.
     pub fn leader_lost(&self) -> impl Future<Output = ()> + Send + 'static {
         let group = self.inner.group.as_ref();
         let group = group.map(|group| (group.has_leader.clone(), group.election * LOST_AFTER_ELECTIONS));

@@ -28,7 +28,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(3);
 
 /// Time without answers that counts as an outage. A raft group uses its election timeout instead.
 const OUTAGE: Duration = Duration::from_secs(1);
-/// Time that every lease has left after an outage, or its time to live if that is shorter.
+/// Minimum time that every lease has left after an outage. A lease with a shorter time to live gets only its time to live.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Time for which a leader renews leases without asking a quorum again. A new leader adds this time to every lease.
@@ -88,7 +88,7 @@ struct Table {
     is_mirror: bool,
     /// `None`: no checkpoints are made.
     checkpoints: Option<Checkpoints>,
-    /// Start of the current possible outage: the time of the oldest request for confirmation since the last answer.
+    /// Start of a possible outage: the time of the first request for confirmation after the quorum's last answer.
     unconfirmed_since: Option<Instant>,
     /// End of the last outage for which leases were extended. Two threads can notice the same outage, but the outage must
     /// count only once.
@@ -181,7 +181,8 @@ impl Lessor {
         }
     }
 
-    /// Returns the lease if it has a checkpoint. A new leader would give such a lease less than its full time to live.
+    /// Returns the lease if it has a checkpoint (a stored remaining time). A new leader would give such a lease less than its full
+    /// time to live.
     pub fn with_checkpoint(&self, id: i64) -> Option<Granted> {
         let table = self.lock();
         table
@@ -218,8 +219,8 @@ impl Lessor {
         self.changed.notify_one();
     }
 
-    /// Sets whether the store is a mirror of another store. No lease expires in a mirror. Afterwards each lease restarts with its
-    /// stored remaining time, because renewals are not mirrored.
+    /// Sets whether the store is a mirror of another store. No lease expires in a mirror. When mirroring ends, each lease restarts
+    /// with its stored remaining time, because renewals are not mirrored.
     #[doc(hidden)]
     pub fn set_mirror(&self, is_mirror: bool, now: Instant) {
         let mut table = self.lock();
@@ -336,7 +337,7 @@ impl Table {
     fn check(&self) -> Result<(), Broken> {
         let is_listed = |(id, lease): (&i64, &Deadline)| self.by_deadline.contains(&(lease.at, *id));
         let agree = self.leases.len() == self.by_deadline.len() && self.leases.iter().all(is_listed);
-        ensure(agree, "the order of deadlines lists each lease once, at its deadline")
+        ensure(agree, "the sorted list of deadlines must contain each lease once, with its deadline")
     }
 
     fn grant(&mut self, id: i64, granted: Granted, now: Instant) {
@@ -346,7 +347,7 @@ impl Table {
         self.by_deadline.insert((at, id));
     }
 
-    /// Replaces all leases under one lock. A renewal in between would find no lease, and its client would give the lease up.
+    /// Replaces all leases under one lock. Otherwise a concurrent renewal could find no lease, and its client would abandon the lease.
     fn replace(&mut self, leases: Vec<(i64, Granted)>, now: Instant) {
         self.leases.clear();
         self.by_deadline.clear();

@@ -25,7 +25,7 @@ impl Store {
         &self.inner.lessor
     }
 
-    /// Renews a lease for a client, here or at the leader.
+    /// Renews a lease for a client, either on this member or by forwarding the request to the leader.
     pub async fn keep_alive(
         &self,
         requester: Requester,
@@ -39,7 +39,7 @@ impl Store {
         Ok(response)
     }
 
-    /// Looks up a lease for a client, here or at the leader.
+    /// Looks up a lease for a client, either on this member or by forwarding the request to the leader.
     pub async fn time_to_live(
         &self,
         requester: Requester,
@@ -138,7 +138,7 @@ pub(super) fn confirmation(
     }
 }
 
-/// Returns the due leases that have really expired, because no other process has renewed them.
+/// Filters the due leases. Returns those that no other process has renewed, and that have therefore really expired.
 fn over(lessor: &Lessor, deadlines: Option<&dyn Deadlines>, mut due: Vec<Due>) -> Vec<Due> {
     let Some(deadlines) = deadlines else { return due };
     let ended = futures::future::join_all(due.iter().map(|due| deadlines.end(due.id)));

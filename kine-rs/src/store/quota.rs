@@ -20,7 +20,7 @@ impl Store {
         (quota != 0).then(|| quota.saturating_sub(self.allocated()))
     }
 
-    /// True if the command makes neither the leader's database nor that of the client's member exceed its quota.
+    /// True if the command fits into both quotas: that of the leader, and that of the member to which the client is connected.
     pub(super) fn fits(&self, command: &Command, origin: Option<&Origin>) -> bool {
         let rooms = [self.room(), origin.and_then(|origin| origin.room)];
         rooms.into_iter().flatten().min().is_none_or(|room| cost(command) <= room)

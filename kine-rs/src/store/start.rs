@@ -30,7 +30,7 @@ use tokio::sync::{Semaphore, mpsc};
 const PROPOSALS_MAX: usize = 8192;
 /// Requests for the size or a defragmentation that may wait for the driver.
 const REQUESTS_MAX: usize = 1024;
-/// Memory budget for large replies to writes. It is separate, so that reads cannot use it up.
+/// Memory budget for large replies to writes. It is separate from the budget for reads, so that reads cannot use it up.
 const WRITE_REPLY_BYTES: usize = 32 << 20;
 /// Most reads that may wait for memory for their replies. Further reads are refused with "too many requests".
 const REPLIES_WAITING_MAX: usize = 1024;

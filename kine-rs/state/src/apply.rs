@@ -229,7 +229,7 @@ pub enum ApplyError {
     LeaseExists(i64),
     #[error("a lease of {0} seconds is too long")]
     LeaseTtlTooLarge(i64),
-    #[error("ignore_value or ignore_lease without an existing key")]
+    #[error("the request sets ignore_value or ignore_lease, but the key does not exist")]
     KeyNotFound,
     #[error("a downgrade is in progress")]
     DowngradeInProgress,
@@ -247,7 +247,7 @@ pub enum ApplyError {
     #[error("the transaction would compare more than {COMPARED_BYTES_MAX} bytes of values")]
     TooMuchCompared,
     /// The shared budget for replies is used up (see `budget`). Nothing was changed.
-    #[error("the memory for replies is in use")]
+    #[error("the memory budget for replies is used up")]
     Busy,
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -257,7 +257,7 @@ pub enum ApplyError {
     #[error(transparent)]
     NotNow(#[from] NotNow),
     /// Nothing was changed.
-    #[error("the effects are too large for the log")]
+    #[error("the command's changes are too large for one log entry")]
     TooLarge,
     #[error("the outcome of the command is unknown")]
     Unresolved,

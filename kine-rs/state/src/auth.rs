@@ -43,7 +43,7 @@ pub enum Access {
 /// Reason why a caller or a change of the accounts is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("auth cannot be enabled without a user root")]
+    #[error("auth cannot be enabled without a user named root")]
     NoRootUser,
     #[error("auth cannot be enabled while the user root does not have the role root")]
     NoRootRole,
@@ -77,6 +77,6 @@ pub enum Refusal {
     OldRevision,
     #[error("the token is not valid")]
     InvalidToken,
-    #[error("the range is empty, or root would lose its power")]
+    #[error("the permission's key range is invalid, or the change would take away root's access")]
     InvalidManagement,
 }

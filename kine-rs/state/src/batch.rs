@@ -25,7 +25,7 @@ pub type Location = u64;
 pub struct Version {
     pub mod_revision: i64,
     pub create_revision: i64,
-    /// Puts since the key was created, from 1; 0 marks a tombstone.
+    /// Number of puts since the key was created, starting at 1. The value 0 marks a tombstone.
     pub version: i64,
     pub lease: i64,
     pub location: Location,
@@ -182,5 +182,5 @@ impl Batch {
     }
 }
 
-/// Changes that batches made visible, by revision.
+/// The changes that batches have made visible, with one changeset for each revision.
 pub type Changesets = Vec<Arc<Changeset>>;

@@ -1,7 +1,7 @@
 //! Checks the invariants of the datastore's data structures, and panics if an invariant is broken.
 //!
 //! Each structure has a method `check`. Checks that are cheap compared with the work around them always run: an index node is
-//! checked when it is split or merged, and the whole index is checked before its image is written. The other checks run after
+//! checked when it is split or merged, and the whole index is checked before it is saved to disk. The other checks run after
 //! every change, but only in tests that have made the thresholds small (see `threshold`).
 
 use crate::threshold;

@@ -36,7 +36,7 @@ use std::iter::from_fn;
 use std::sync::Arc;
 use tree::{Span, Tree};
 
-/// Highest revision of a sound store. A file that claims more is damaged: its next revisions would overflow.
+/// Highest valid revision. A file with a higher revision counts as damaged, because later revisions could overflow.
 pub const REVISION_MAX: i64 = 1 << 62;
 /// Highest revision that is accepted in data from another program. A store that starts there never reaches `REVISION_MAX`.
 pub const FOREIGN_REVISION_MAX: i64 = REVISION_MAX / 2;
@@ -55,7 +55,7 @@ pub struct State {
     pub next_location: Location,
     live: Tree<Version>,
     history: Tree<Past>,
-    /// Lease id (8 bytes, big endian) followed by the key it is attached to.
+    /// Keys that are attached to leases. Each entry is the lease id (8 bytes, big endian), followed by the attached key.
     attached: Tree<()>,
     leases: Tree<Granted>,
     /// Number of leases granted so far, to tell two grants of one id apart. Each process has its own count.
@@ -128,7 +128,7 @@ impl State {
         None
     }
 
-    /// The version that the change of `key` at `revision` replaced, unless compaction has removed that version.
+    /// Returns the version that `key` had just before its change at `revision`, unless compaction has removed that version.
     pub fn before(&self, key: &[u8], revision: i64) -> Option<Version> {
         let (start, end) = history_span(key);
         let mut past =
@@ -164,8 +164,8 @@ impl State {
         now - created + deleted
     }
 
-    /// Counts the extra versions that a read of the range at `revision` must visit because keys have changed since. Stops
-    /// counting at `max`.
+    /// Counts the extra versions that a read of the range at `revision` must visit, because keys have changed after that revision.
+    /// Stops counting at `max`.
     pub fn changed_since(&self, span: Span, revision: i64, max: u64) -> u64 {
         if revision >= self.revision {
             return 0;
@@ -302,8 +302,8 @@ impl State {
         self.live.len() + self.history.len()
     }
 
-    /// Calls `each`, in no particular order, with the versions whose rows compaction keeps. As in etcd, these are the versions
-    /// that a read at or above the compact revision can see, and all tombstones from that revision on.
+    /// Calls `each`, in no particular order, with every version that compaction keeps. As in etcd, these are the versions that are
+    /// visible at or above the compact revision, and all tombstones at or above that revision.
     pub fn kept(&self, mut each: impl FnMut(&[u8], &Version)) {
         let mut live = self.live.iter(Span::ALL);
         while let Some(version) = live.next() {
@@ -342,7 +342,7 @@ impl State {
         self.live.nth(before)
     }
 
-    /// The index's entry for a row.
+    /// Looks up the row with this key and location in the index.
     pub fn known(&self, key: &[u8], location: Location) -> Option<Known> {
         if let Some(live) = self.live.get(key).filter(|live| live.location == location) {
             return Some(Known::Live(live));

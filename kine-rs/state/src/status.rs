@@ -25,11 +25,10 @@ const LEASE_TTL_TOO_LARGE: &str = "etcdserver: too large lease TTL";
 pub const REQUEST_TOO_LARGE: &str = "etcdserver: request is too large";
 pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 /// This text and the next three are for limits that etcd does not have.
-const REPLY_TOO_LARGE: &str =
-    "etcdserver: the reply would be larger than 64 MiB; read less, or outside of a transaction that writes";
-const TOO_MANY_KEYS: &str = "etcdserver: the transaction would read more than 5000000 keys; read less, or outside of a transaction that writes";
+const REPLY_TOO_LARGE: &str = "etcdserver: the reply would be larger than 64 MiB; read less data, or read it outside of a transaction that writes";
+const TOO_MANY_KEYS: &str = "etcdserver: the transaction would read more than 5000000 keys; read fewer keys, or read them outside of a transaction that writes";
 const CHANGES_TOO_LARGE: &str = "etcdserver: request is too large: its changes exceed what the datastore commits at once; change fewer keys at a time";
-const TOO_MUCH_COMPARED: &str = "etcdserver: the transaction would compare more than 64 MiB of values; compare fewer of them, or their revisions";
+const TOO_MUCH_COMPARED: &str = "etcdserver: the transaction would compare more than 64 MiB of values; compare fewer values, or compare revisions instead";
 pub const BAD_LEADER_TRANSFEREE: &str = "etcdserver: bad leader transferee";
 pub const WRONG_DOWNGRADE_VERSION: &str = "etcdserver: wrong downgrade target version format";
 pub const INVALID_DOWNGRADE_VERSION: &str = "etcdserver: invalid downgrade target version";
@@ -155,7 +154,7 @@ impl From<Refusal> for Status {
 impl From<ReadError> for Status {
     fn from(error: ReadError) -> Self {
         match error {
-            // Compaction has passed the revision of this read and removed the row.
+            // The row was removed, because the revision of this read has been compacted.
             ReadError::Gone(_) => Status::out_of_range(COMPACTED),
             // Clients retry on `Unavailable`. A retry is safe, because a write has not taken effect.
             ReadError::Io(detail) => Status::unavailable(format!("etcdserver: {detail}")),

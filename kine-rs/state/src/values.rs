@@ -33,8 +33,8 @@ impl<V: Values> Values for Recent<'_, V> {
     }
 }
 
-/// Returns the values of `versions`, in order. The values below location `first` come from one call of `load`. Each other value
-/// comes from a call of `recent`.
+/// Returns the values of `versions`, in order. The values below location `first` are loaded with one call of `load`. For each
+/// of the other values, `recent` is called.
 pub fn load_before<E>(
     first: Location,
     versions: &[Version],

@@ -1,8 +1,8 @@
-//! Random commands against a naive model: a full copy of the key space per revision.
+//! Compares the state machine with a naive model on random commands. The model keeps a full copy of the key space per revision.
 //!
 //! The state machine keeps an index and drops compacted rows in steps. Now and then it is reopened, either from all rows or from
-//! an image of the index and the rows after it. After every command, the state machine and the model must agree on what the
-//! command returned and on what can be read.
+//! an image (a saved copy of the index) and the newer rows. After every command, the state machine and the model must agree on
+//! what the command returned and on what can be read.
 
 use bytes::Bytes;
 use kine_state::apply::{ApplyError, Command, Machine, Reply};
@@ -98,17 +98,17 @@ impl Values for &Rows {
 
 const ID: ImageId = ImageId([7; 16]);
 
-/// An image of the index, and the first location after it.
+/// A saved copy of the index, and the location of the first row that it does not contain.
 type Image = (Vec<u8>, Location);
 
 struct Sut {
     machine: Machine,
     rows: Rows,
-    /// The image that a restart would read.
+    /// The saved index that a restart would read.
     named: Option<Image>,
-    /// A newer image, which replaces `named` at the next `Step::NameImage`.
+    /// A newer saved index, which replaces `named` at the next `Step::NameImage`.
     taken: Option<Image>,
-    /// Rows that were dropped before the last reopening, but that the image may still list.
+    /// Rows that were dropped before the last reopening, but that the saved index may still list.
     dropped: BTreeSet<Location>,
 }
 
@@ -163,7 +163,7 @@ impl Sut {
         self.taken = Some((bytes, self.machine.state.next_location));
     }
 
-    /// Builds the state anew from the rows, and from the image if there is one, as a restart does. It must be the same state.
+    /// Rebuilds the state as a restart does: from the rows, and from the saved index if there is one. The state must not change.
     fn reopen(&mut self, way: Way) {
         let (compact_revision, revision) = (self.machine.state.compact_revision, self.machine.state.revision);
         let leases = self.rows.leases.iter();
@@ -175,7 +175,7 @@ impl Sut {
         let from_rows = rebuild.finish();
         self.taken = None;
         let Some((bytes, covered)) = self.named.clone().filter(|_| way == Way::FromImage) else {
-            // A rebuilt state may reuse locations, so the image is no longer valid.
+            // A rebuilt state may reuse row locations, so the saved index is no longer valid.
             self.named = None;
             self.dropped.clear();
             self.machine.state = from_rows;
@@ -439,7 +439,7 @@ proptest! {
         for revision in oldest..=model.revision() {
             read(&sut, &model, &Bytes::from_static(&[0]), &Bytes::from_static(&[0]), revision, 0);
         }
-        // Only readable rows are kept: live keys at each readable revision and tombstones above the oldest.
+        // Only readable rows are kept: the live keys at each readable revision, and the tombstones after the oldest readable revision.
         let readable: BTreeSet<(Bytes, i64)> = (oldest..=model.revision())
             .flat_map(|revision| model.at[revision as usize].values().map(|kv| (kv.key.clone(), kv.mod_revision)))
             .collect();

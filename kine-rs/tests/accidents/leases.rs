@@ -54,7 +54,7 @@ async fn a_lease_outlives_a_pause_of_the_process_and_ends_later() {
     let group = Group::start(1).await;
     grant(&group, 0, TTL, ["held".to_owned()]).await;
     group.members[0].signal(Signal::STOP);
-    // The pause is the subject of this test.
+    // This sleep is intended: the test checks what happens after a pause longer than the lease's time to live.
     tokio::time::sleep(Duration::from_secs(TTL as u64 + 1)).await;
     group.members[0].signal(Signal::CONT);
     assert_eq!((keys(&group, 0).await.len(), renew(&group, 0).await), (1, TTL));

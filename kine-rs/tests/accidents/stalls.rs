@@ -52,7 +52,7 @@ async fn no_lease_expires_while_the_only_disk_hangs() {
     grant(&group, 0, TTL, ["held".to_owned()]).await;
     let frozen = group.disk.as_ref().unwrap().freeze().unwrap();
     let thaw = async {
-        // The outage is the subject of this test.
+        // This sleep is intended: the test checks what happens after an outage longer than the lease's time to live.
         tokio::time::sleep(Duration::from_secs(TTL as u64 + 2)).await;
         drop(frozen);
     };

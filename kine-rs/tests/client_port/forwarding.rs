@@ -25,7 +25,7 @@ const MIB: usize = 1 << 20;
 /// The quota of the group's database, in bytes.
 const QUOTA: usize = 3 * MIB / 2;
 
-/// Chooses the program of the members that are started from now on.
+/// Chooses which binary the members run at their next start: the earlier release or this build.
 fn run_next(group: &Group, is_released: bool) {
     let released = std::env::var_os("K0S_TEST_OLD_KINE").filter(|_| is_released);
     let link = group.dir().join("etcd");
@@ -42,7 +42,7 @@ async fn start(flags: &[&str]) -> Group {
     for member in 0..3 {
         run_next(&group, member == 0);
         group.members.push(group.spawn(member, "new"));
-        // Wait until the member listens, so that it has opened its executable before the link changes.
+        // Wait until the member listens. By then it has opened its executable, so the link to the executable can be changed.
         group.channel(member).await;
     }
     for member in 0..3 {

@@ -1,4 +1,4 @@
-//! Everything that a port for clients serves besides gRPC, and how it identifies its callers.
+//! Tests of the client port: the endpoints other than gRPC, and the identification of callers.
 
 mod authority;
 mod forwarding;

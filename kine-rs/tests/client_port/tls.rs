@@ -77,7 +77,8 @@ impl Pki {
         fs::write(path, text).expect("written");
     }
 
-    /// Writes a revocation list and backdates its file by `age`, so that two lists written in the same clock tick differ.
+    /// Writes a revocation list and backdates its file by `age`. So two lists that are written in the same clock tick have different
+    /// modification times.
     fn revoke(&self, serials: &[u64], age: Duration) {
         let now = SystemTime::now();
         let revoked = |serial: &u64| RevokedCertParams {

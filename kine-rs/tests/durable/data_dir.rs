@@ -17,8 +17,8 @@ use testkit::wait::until;
 
 use crate::fixtures::{decompressed, member, unpack};
 
-/// A database of an earlier release, with the key `a`. It has served under the name `etcd` with the cluster token `first`, and
-/// with the peer URL, ids and term below.
+/// A database of an earlier release, which contains the key `a`. That release ran under the name `etcd`, with the cluster token
+/// `first`, and with the peer URL, ids and term below.
 const EARLIER: &str = "sqlite-format-1.db.gz";
 const EARLIER_PEER_URL: &str = "http://10.77.0.1:2390";
 const EARLIER_IDS: (u64, u64) = (0x377c_dbf1_44bb_12af, 0xa95c_b5a4_0a6d_2766);
@@ -108,7 +108,7 @@ impl Machine {
         fs::read_to_string(self.dir.join("log")).unwrap()
     }
 
-    /// All files but locks, with their checksums.
+    /// All files except lock files, with their checksums.
     fn files(&self) -> BTreeMap<PathBuf, u32> {
         let (mut files, mut dirs) = (BTreeMap::new(), vec![self.file("")]);
         while let Some(dir) = dirs.pop() {

@@ -43,7 +43,7 @@ fn a_database_opens_and_becomes_a_member() {
         unpack(&format!("sqlite{suffix}.tar.gz"), dir.path());
         let server = Server::kine(&dir.join("sqlite/state.db"));
         assert_contents(&server, suffix);
-        assert_eq!(server.log().contains("read the image of the index"), !suffix.is_empty());
+        assert_eq!(server.log().contains("read the saved copy of the key index"), !suffix.is_empty());
         server.stop();
         fs::create_dir(dir.join("data")).unwrap();
         unpack(&format!("sqlite{suffix}.tar.gz"), &dir.join("data"));
@@ -59,7 +59,7 @@ fn a_member_opens() {
         unpack(&format!("raft-member{suffix}.tar.gz"), dir.path());
         let server = member(dir.path(), "raft-member");
         assert_contents(&server, suffix);
-        assert_eq!(server.log().contains("read the image of the index"), !suffix.is_empty());
+        assert_eq!(server.log().contains("read the saved copy of the key index"), !suffix.is_empty());
         server.ctl(&[ROOT, "put", "new", "1"]);
     }
 }
@@ -84,7 +84,7 @@ fn a_database_of_format_1_opens() {
     assert_eq!(server.content(0), expected);
 }
 
-/// Compares everything that `expected{suffix}.json` has.
+/// Compares the server's contents with everything in `expected{suffix}.json`.
 fn assert_contents(server: &Server, suffix: &str) {
     let expected: Value =
         serde_json::from_slice(&fs::read(fixture(&format!("expected{suffix}.json"))).unwrap()).unwrap();

@@ -49,8 +49,8 @@ fn content(server: &Server, revision: i64) -> Vec<Value> {
     kvs
 }
 
-/// Returns the changes from a revision on, with their previous values. The Go kine reports previous values even if they are not
-/// requested.
+/// Returns the changes starting at revision `from`, with their previous values. The Go kine reports previous values even if
+/// they are not requested.
 fn changes(server: &Server, from: i64, last: &str) -> String {
     server.watch(&["/", "--prefix", "--prev-kv"], from, last)
 }
@@ -84,7 +84,7 @@ fn a_database_of_the_real_kine_is_served_and_watches_resume() {
     let at: Vec<_> = (compacted..=last).map(|revision| content(&theirs, revision)).collect();
     let events = changes(&theirs, compacted + 1, "/registry/last");
 
-    // The takeover is refused while the Go kine has the database open.
+    // Our server refuses to convert the database while the Go kine has it open.
     let said = refused(&database);
     assert!(said.contains("is open in another process") && said.contains("Go kine"), "{said}");
     assert_eq!(content(&theirs, 0), at[at.len() - 1]);

@@ -12,7 +12,7 @@ use testkit::etcdctl::Server;
 use tonic::transport::Endpoint;
 
 const WITHIN: Duration = Duration::from_secs(60);
-/// `ROWS` is the number of rows after which an image is written. `TRANSACTION` is the number of operations in a transaction.
+/// The index is saved after every `ROWS` rows. `TRANSACTION` is the number of operations in a transaction.
 const ROWS: usize = 4096;
 const TRANSACTION: usize = 128;
 
@@ -77,22 +77,26 @@ fn a_kill_at_any_step_of_an_image_leaves_a_store_that_starts() {
             server = Server::kine(&database);
             assert!(!beside(&database, ".index.new").exists(), "kill {kills}: {log}");
             assert_eq!(server.ctl(&["get", "before", "--print-value-only"]), "v\n");
-            images_read += usize::from(server.log().contains("read the image of the index"));
+            images_read += usize::from(server.log().contains("read the saved copy of the key index"));
         }
-        // Writes that are acknowledged now survive the next start, which reads an image.
+        // Writes that are acknowledged now survive the next start, which reads the saved index.
         assert!(fill(&server, "later", ROWS / 2));
         server.ctl(&["compact", &server.json(&["get", "x"])["header"]["revision"].to_string(), "--physical"]);
         let before = server.content(0);
         wait_for_image(&mut server, &database);
         server.kill();
         let server = Server::kine(&database);
-        assert!(server.log().contains("read the image of the index"), "kill {kills}: {}", server.log());
+        assert!(
+            server.log().contains("read the saved copy of the key index"),
+            "kill {kills}: {}",
+            server.log()
+        );
         assert!(server.content(0) == before, "kill {kills}");
         server.stop();
         kills += 1;
     }
-    // There was a kill at each write, each sync, the final sync and the rename. An image is used even if the kill interrupted
-    // its rename.
+    // The process was killed at each write, each sync, the final sync and the rename. The saved index is used even if the kill
+    // interrupted the rename of its file.
     assert!(kills > 6 && images_read >= 1, "{kills} kills, {images_read} images read");
 }
 
@@ -107,13 +111,13 @@ fn a_store_goes_on_without_an_image_that_can_not_be_written() {
         std::fs::write(&fault, format!("index {EIO} {spared}")).expect("room");
         assert!(fill(&server, "key", ROWS), "{}", server.log());
         let deadline = Instant::now() + WITHIN;
-        while !server.log().contains("cannot update the image of the index") {
+        while !server.log().contains("cannot update the saved copy of the key index") {
             assert!(Instant::now() < deadline, "the failure was not logged: {}", server.log());
             std::thread::yield_now();
         }
         assert!(!beside(&database, ".index").exists() && !beside(&database, ".index.new").exists());
         std::fs::remove_file(&fault).expect("ours");
-        // The next image is written when it is due.
+        // The index is saved again once enough rows have been written.
         assert!(fill(&server, "more", ROWS));
         wait_for_image(&mut server, &database);
         assert!(!server.has_ended());
@@ -121,7 +125,7 @@ fn a_store_goes_on_without_an_image_that_can_not_be_written() {
         server.kill();
         let server = Server::kine(&database);
         assert!(server.content(0) == before);
-        assert!(server.log().contains("read the image of the index"), "{}", server.log());
+        assert!(server.log().contains("read the saved copy of the key index"), "{}", server.log());
         server.stop();
     }
 }

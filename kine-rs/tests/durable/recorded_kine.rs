@@ -17,7 +17,7 @@ use testkit::etcdctl::Server;
 use testkit::process::stderr;
 use testkit::programs;
 
-/// One kine release of every minor version except 0.15. The number is the etcd version (change counter) of the key
+/// One kine release of every minor version except 0.15. Each number is the `version` field (the count of changes) of the key
 /// `compact_rev_key` in that release's database.
 const VERSIONS: [(&str, i64); 7] = [
     ("0.9.9", 0),
@@ -28,7 +28,7 @@ const VERSIONS: [(&str, i64); 7] = [
     ("0.14.12", 2),
     ("0.16.4", 2),
 ];
-/// The release whose database is used for the tests of interrupted takeovers.
+/// The release whose database is used for the tests of interrupted conversions.
 const NEWEST: &str = "0.16.4";
 const WITHIN: Duration = Duration::from_secs(60);
 const ENOSPC: i32 = 28;
@@ -105,7 +105,7 @@ fn the_data_of_every_kine_is_taken_over_completely() {
         assert_eq!(put["kvs"][0]["mod_revision"], head + 1, "{version}");
         ours.kill();
 
-        // The takeover happens only once: later writes survive a restart, and kine's table is unchanged.
+        // The database is converted only once: later writes survive a restart, and the Go kine's table is unchanged.
         let ours = Server::kine(&database);
         assert_eq!(ours.json(&["get", "/after"])["kvs"][0], put["kvs"][0], "{version}");
         assert_eq!(ours.log().matches("took over a database of kine").count(), 1, "{version}");
@@ -133,7 +133,7 @@ fn a_copy_of_kines_database_has_its_keys_and_a_later_revision() {
     copy.stop();
 }
 
-/// A Go kine must not serve an empty store from our file. The SQL from `docs/internals/formats/sqlite.md` undoes the takeover.
+/// A Go kine must not serve an empty store from our file. The SQL from `docs/internals/formats/sqlite.md` undoes the conversion.
 #[test]
 fn the_kept_table_allows_a_rollback_to_the_go_kine() {
     const BACK: &str = "DROP TABLE kine; ALTER TABLE kine_before_takeover RENAME TO kine; DROP TABLE rows;
@@ -171,7 +171,7 @@ fn below_the_compact_revision_nothing_is_told(server: &Server, compacted: i64) {
     assert!(said.contains("required revision has been compacted"), "{said}");
 }
 
-/// In the Go kine a lease is just a number of seconds. After the takeover, all keys with the same number share one lease.
+/// In the Go kine a lease is just a number of seconds. After the conversion, all keys with the same number share one lease.
 fn leases_are_kines_times_to_live(server: &Server, expected: &str) {
     let now = expected.split("\nat ").next().expect("the first part");
     let wanted: BTreeSet<i64> = now
@@ -201,7 +201,8 @@ enum End {
     Killed,
 }
 
-/// Starts our kine, and injects a fault after `spared` successful calls. The process has always exited when this function returns.
+/// Starts our kine, and injects a fault after `spared` successful system calls. The process has always exited when this
+/// function returns.
 fn start_with_fault(database: &Path, library: &Path, what: &str, error: i32, spared: u32) -> End {
     let (fault, log) = (database.with_extension("fault"), database.with_extension("fault.log"));
     std::fs::write(&fault, format!("{what} {error} {spared}")).expect("room");
@@ -227,7 +228,7 @@ fn start_with_fault(database: &Path, library: &Path, what: &str, error: i32, spa
     }
 }
 
-/// Numbers of successful calls before the fault. They grow by one at first, and then in larger and larger steps.
+/// Yields the numbers of system calls that succeed before the fault. The numbers grow by one at first, and then ever faster.
 fn spared() -> impl Iterator<Item = u32> {
     (0..4).chain((2..16).map(|power| 4_u32.pow(power)))
 }
@@ -251,7 +252,7 @@ fn is_kines(database: &Path, rows: i64) -> bool {
     kines
 }
 
-/// The newest recorded database, with a WAL, and in `make test-long` also with a rollback journal.
+/// Returns copies of the newest recorded database: one with a WAL and, in `make test-long`, one with a rollback journal.
 fn journal_modes(dir: &Dir) -> Vec<PathBuf> {
     let (with_wal, with_journal) = (dir.join("wal.db"), dir.join("journal.db"));
     unpack(NEWEST, &with_wal);

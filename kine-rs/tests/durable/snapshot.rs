@@ -140,7 +140,7 @@ fn we_serve_what_etcd_saved() {
     assert_same(&theirs, &ours);
     ours.stop();
 
-    // A restore never overwrites a database, and needs the digest unless a flag says otherwise.
+    // A restore never overwrites a database. It also requires the snapshot's digest, unless a flag turns that check off.
     let before = std::fs::read(&database).expect("the database");
     let refused = stderr(&restore(&file, &database, &[]));
     assert!(refused.contains("is not empty") && refused.contains(text(&database)), "{refused}");

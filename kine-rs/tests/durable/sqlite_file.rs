@@ -25,7 +25,7 @@ pub fn refused(database: &Path) -> String {
     stderr(&output)
 }
 
-/// Puts a value that is too long for an argument.
+/// Puts a value that is too long for a command-line argument.
 fn put_large(server: &Server, key: &str, len: usize) -> bool {
     let mut child = server
         .command(&["put", key])
@@ -249,7 +249,7 @@ fn space_goes_back_to_the_file_system_after_a_compaction() {
     let left = size(&database);
     assert!(left < MIB as u64, "{left} bytes are left");
 
-    // Space is also returned without a defragmentation, if no write has needed it between two compactions.
+    // Free space is returned to the file system even without a defragmentation, if no write has used it between two compactions.
     for n in 0..40 {
         assert!(put_large(&server, &format!("large/{}", n % 10), MIB));
     }

@@ -54,7 +54,7 @@ async fn a_group_under_load_is_upgraded_member_by_member() {
     load.exercise(&group).await;
 
     for member in 0..effort::choose(1, MEMBERS) {
-        // The first member is upgraded while it is a follower, and the others while they lead.
+        // The first member is upgraded while it is a follower. Each other member is upgraded while it is the leader.
         group.let_lead(member.max(1)).await;
         group.stop(member).await;
         start_with(&group, &new);
@@ -183,8 +183,8 @@ async fn leased_key(group: &Group, member: usize, key: &str, ttl: i64) -> i64 {
     .await
 }
 
-/// Returns the keys with this prefix and their revisions. Each key of the load must have been written once, with its name as
-/// the value.
+/// Returns the keys with this prefix and their revisions. Asserts that the test's clients have written each key once, with the
+/// key's name as the value.
 async fn keys(group: &Group, member: usize, prefix: &str) -> BTreeMap<Bytes, i64> {
     let range = RangeRequest {
         key: prefix.to_owned().into(),

@@ -1,4 +1,4 @@
-//! Removal of compacted rows while much is written.
+//! Tests the removal of compacted rows under a heavy write load.
 
 use crate::http2::{Client, DATA};
 use crate::keys::{everything, put_all};

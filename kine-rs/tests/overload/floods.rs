@@ -37,7 +37,7 @@ fn reset_rapidly(address: SocketAddr, streams: usize) -> Client {
         })
         .flatten()
         .collect();
-    // The server may close the connection meanwhile.
+    // The server may close the connection while the burst is being sent.
     client.try_send_bytes(&burst).ok();
     client
 }

@@ -207,7 +207,7 @@ impl Client {
         Some(frame)
     }
 
-    /// The first frame that is `wanted`; `None` when the connection ends before.
+    /// Returns the first frame that `wanted` accepts, or `None` if the connection ends first.
     pub fn until(&mut self, wanted: impl Fn(&Frame) -> bool) -> Option<Frame> {
         loop {
             let frame = self.next()?;

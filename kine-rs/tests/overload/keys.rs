@@ -5,7 +5,7 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::transport::Channel;
 
-/// Below the limit of operations in one transaction.
+/// Keys per transaction. This is below the server's limit on operations in one transaction.
 const KEYS_PER_TXN: usize = 100;
 
 /// All keys that start with `k`.
@@ -13,7 +13,7 @@ pub fn everything() -> RangeRequest {
     RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
 
-/// Writes keys in their order, many with one transaction.
+/// Writes the keys in order, with many keys in each transaction.
 pub async fn put_all(kv: &mut KvClient<Channel>, puts: impl Iterator<Item = PutRequest>) {
     let mut puts = puts.map(|put| RequestOp { request: Some(Op::RequestPut(put)) }).peekable();
     while puts.peek().is_some() {

@@ -1,4 +1,4 @@
-//! A reply that is sent in pieces has the same content as a reply sent at once, even if its keys change meanwhile.
+//! A reply that is sent in pieces has the same content as a reply sent at once, even if its keys change while it is being sent.
 
 use crate::http2::{Client, DATA};
 use crate::keys::everything;
@@ -36,7 +36,7 @@ async fn fill(kv: &mut KvClient<Channel>, round: u8, before: &[KeyValue]) -> Vec
     fill_in_steps(kv, round, before, testkit::effort::choose(100, 1)).await
 }
 
-/// [`fill`] with `step` keys in each revision.
+/// Like [`fill`], but writes `step` keys in each revision.
 async fn fill_in_steps(
     kv: &mut KvClient<Channel>,
     round: u8,
@@ -76,7 +76,7 @@ async fn range(kv: &mut KvClient<Channel>, request: RangeRequest) -> RangeRespon
 async fn replies_are_whole(server: &Inside) {
     let mut kv = connect(server).await;
     let old = fill(&mut kv, 1, &[]).await;
-    // Sorting by revision needs a revision for each key.
+    // To test sorting by revision, each key needs a different revision.
     let new = fill_in_steps(&mut kv, 2, &old, 1).await;
     let newest = new[KEYS - 1].mod_revision;
     let count = KEYS as i64;

@@ -104,7 +104,7 @@ async fn hundreds_of_lists_that_nobody_reads_stay_within_the_budget_of_replies()
         begun.insert(first.until(data).expect("they begin").stream);
     }
     let others: Vec<_> = (1..CONNECTIONS).map(|_| connect()).collect();
-    // Other clients are served meanwhile.
+    // Other clients are served while these replies remain unread.
     let one = RangeRequest { key: "k000001".into(), ..Default::default() };
     assert_eq!(kv.range(one).await.expect("answered").into_inner().kvs.len(), 1);
     let grown = server.peak_rss_bytes().saturating_sub(before);
@@ -187,7 +187,7 @@ async fn names_of_elections_that_are_observed_stay_within_the_budget_of_requests
         assert!(observed.len() < OBSERVERS, "none is refused");
     };
     assert_eq!(refused.message(), "etcdserver: too many requests");
-    // Each name is held twice: as the beginning and as the end of a range.
+    // Each name is in memory twice: as the start and as the end of a range.
     let grown = server.peak_rss_bytes().saturating_sub(before);
     let allowed = 2 * REQUEST_BYTES + SLACK;
     assert!(grown < allowed, "{} MiB, allowed are {}", grown / MIB, allowed / MIB);
@@ -218,7 +218,7 @@ fn flood(server: &Process, path: &str, request: &impl Message, connections: usiz
         })
         .collect();
     let grown = server.peak_rss_bytes().saturating_sub(before);
-    // The bytes that the client sent, and about as much for the decoded requests.
+    // Allow memory for the bytes that the client sent, and about as much again for the decoded requests.
     let allowed = 2 * sent + SLACK;
     assert!(grown < allowed, "{path}: {} MiB, allowed are {}", grown / MIB, allowed / MIB);
 }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 const ENHANCE_YOUR_CALM: u32 = 11;
-/// Number of pings in a row after which a client is disconnected, including the last ping.
+/// The server disconnects a client when it receives this many pings in a row.
 const PINGS_MAX: usize = 4;
 const MANY: usize = 50;
 

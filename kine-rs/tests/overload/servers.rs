@@ -1,5 +1,5 @@
-//! Servers for the overload tests: ours in this process, with limits that a test can set, and ours or a real etcd as a separate
-//! process, whose memory can be measured.
+//! Servers for the overload tests. Our server can run in this process, with limits that a test sets. Our server or a real etcd
+//! can also run as a separate process, whose memory can be measured.
 
 use kine_rs::backend::{Endpoint, RaftMember, RaftOptions, RaftStart};
 use kine_rs::config::{Config, Listen};

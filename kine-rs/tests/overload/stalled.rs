@@ -1,4 +1,5 @@
-//! Clients that do not read their replies. They hold memory up to a limit while other clients wait, and are then disconnected.
+//! Tests clients that do not read their replies. Such a client may hold memory for a limited time while other clients wait, and
+//! is then disconnected.
 
 use crate::http2::{
     Client, DATA, DEADLINE, END_HEADERS, HEADERS, PING, RST_STREAM, literal, request_headers,
@@ -57,7 +58,7 @@ async fn a_stream_that_is_not_read_is_reset_and_its_memory_is_free_again() {
     let (server, kv) = start(SOON).await;
     let mut stalled = Client::connect(server.address());
     let stream = stalled.call("/etcdserverpb.KV/Range", &everything());
-    // This list request waits for memory, and gets it although the stream above is never read.
+    // This list request waits for memory. It gets the memory although the stream above is never read.
     assert_eq!(list(kv.clone()).await.expect("its turn came"), KEYS);
     let reset = stalled.until(|frame| frame.ends(stream)).expect("the connection goes on");
     assert_eq!(reset.kind, RST_STREAM);
@@ -126,7 +127,7 @@ async fn a_full_queue_refuses_reads_and_the_queued_reads_get_their_turn() {
     for _ in 0..WAITING_MAX + BEYOND {
         let (mut kv, refusals) = (kv.clone(), refusals.clone());
         waiting.spawn(async move {
-            // This request has many keys but a small reply. It needs memory from the budget only to plan the reply.
+            // This request has many keys but a small reply. It needs memory from the budget only while it selects the keys.
             let request = RangeRequest { keys_only: true, ..everything() };
             match kv.range(request).await {
                 Ok(answer) => usize::from(answer.into_inner().kvs.len() == KEYS),
@@ -218,8 +219,8 @@ async fn a_connection_that_does_not_read_its_lists_leaves_memory_to_the_others()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_replies_that_nobody_reads_are_counted_once_there_are_many() {
-    /// A number of replies that exceeds the sum of three limits: small replies that don't count toward the budget, replies that
-    /// fill the budget, and reads that may wait.
+    /// This many replies exceed the sum of three limits: the limit on small replies that don't count toward the budget, the budget
+    /// itself, and the limit on waiting reads.
     const UNREAD: usize = 4096 + ONE_REPLY / VALUE_BYTES + WAITING_MAX + 100;
     let (server, _) = start(NEVER).await;
     let mut stalled = Client::with_window(server.address(), 0);
@@ -257,7 +258,7 @@ async fn requests_arrive(stall_max: Duration) -> (Inside, KvClient<Channel>, Cli
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_do_not_fit_in_memory_are_refused() {
     let (server, kv, mut half) = requests_arrive(NEVER).await;
-    // A connection can't use up the memory alone.
+    // A single connection can't use up all of the memory.
     let third = half_a_put(&mut half, 1 << 20);
     half.until(|frame| frame.ends(third)).expect("the connection goes on");
     put(kv.clone(), 300 << 10).await.expect("there is memory for others");
@@ -315,7 +316,7 @@ async fn requests_that_are_left_unfinished_or_arrive_very_slowly_are_refused_in_
     while !unanswered.is_empty() {
         assert!(Instant::now() < deadline, "the server waits without end");
         if unanswered.contains(&1) {
-            // The HTTP/2 library does not accept many frames that are smaller than this.
+            // Send 256 bytes, because the HTTP/2 library accepts only a limited number of smaller frames.
             half.send(DATA, 0, 1, &[0; 256]);
         }
         put(kv.clone(), 1).await.expect("small ones are not counted");

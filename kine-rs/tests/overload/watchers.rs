@@ -196,7 +196,7 @@ fn odd_ranges(count: usize) -> Vec<WatchCreateRequest> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_with_very_many_odd_ranges_refuses_no_watch_of_others() {
-    /// Limit on ranges that are neither a key nor a prefix, for all streams together. One stream can have three quarters of it.
+    /// Limit on ranges that are neither a key nor a prefix, for all streams together. One stream may use three quarters of the limit.
     const MAX: usize = 8 << 10;
     const OWN: usize = MAX / 4 * 3;
     let server = Inside::start(Config::default());

@@ -119,8 +119,8 @@ async fn a_message_that_does_not_fit_in_memory_ends_its_socket() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pings_are_no_part_of_a_message() {
-    // Together these pings far exceed the size below which a message does not count toward the budget. The socket sends nothing
-    // else meanwhile.
+    // Together these pings are far larger than the size at which a message starts to count toward the budget. The socket sends
+    // only pings.
     let connections = Connections { stall_max: SOON, ..Connections::default() };
     let server = Inside::start(Config { request_bytes: 1, connections, ..Config::default() });
     let mut socket = Socket::open(server.address(), "/v3/watch").await;

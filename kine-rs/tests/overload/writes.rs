@@ -77,7 +77,7 @@ async fn streams_of_ranges_that_nobody_reads_refuse_no_update() {
     server.stop();
 }
 
-/// Leaves large replies to writes unread, until the server refuses further writes with large replies.
+/// Sends writes with large replies and does not read the replies, until the server refuses further such writes.
 pub async fn unread_replies_refuse_only_large_ones(server: &Inside) {
     const REPLIES: usize = 60;
     let mut kv = KvClient::connect(server.url()).await.expect("connected");

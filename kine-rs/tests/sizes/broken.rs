@@ -38,7 +38,7 @@ fn create(endpoint: &Endpoint, rows: &[Row]) -> Opened {
     endpoint.open().unwrap()
 }
 
-/// Makes the next start read this state as the image of the index.
+/// Saves this state as the index image (the saved copy of the index), so that the next start loads it.
 fn leave_image(mut opened: Opened, state: &State) {
     let mut images = opened.images.take().expect("a store in files").store;
     opened.storage.name_image(images.write(state, &Default::default()).unwrap()).unwrap();
@@ -105,7 +105,10 @@ fn a_broken_invariant_is_named_and_the_next_start_reads_all_rows() {
     let test = "broken::a_broken_invariant_is_named_and_the_next_start_reads_all_rows";
     let output = process.args(["--exact", test, "--nocapture"]).env(DIR, dir.path()).output().unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
-    assert!(log.contains("broken invariant: the keys of a leaf of the index ascend"), "{log}");
+    assert!(
+        log.contains("broken invariant: the keys of a leaf of the index must be in ascending order"),
+        "{log}"
+    );
     assert_eq!(output.status.code(), Some(1));
     let opened = raft(dir.path()).open().unwrap();
     assert!(!has_image(&opened));

@@ -1,5 +1,5 @@
-//! Compares the index with a list of all versions of each key, while compacted rows are removed in rounds (sweeps) and the
-//! index is reloaded from images and rows.
+//! Compares the index with a list of all versions of each key. During the test, compacted rows are removed in rounds (sweeps),
+//! and the index is rebuilt from its saved copies and from the rows.
 
 use kine_rs::batch::{Batch, Record, Row, Version};
 use kine_rs::mvcc::image::{self, ImageId};
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 const KEYS: u32 = 1500;
-/// Ids whose bytes sort before, between and after each other.
+/// Lease ids whose encoded bytes sort differently from their numeric values.
 const LEASES: [i64; 4] = [1, i64::MAX, i64::MIN, -1];
 const ROWS_PER_ROUND: usize = 150;
 
@@ -146,7 +146,7 @@ fn run(random: &mut StdRng) -> Range<u32> {
     start..start + length
 }
 
-/// Revisions and locations begin a little below `limit`, and pass it.
+/// Runs the test with revisions and row locations that start a little below `limit` and grow beyond it.
 fn life_across(limit: u64) {
     let random = &mut crate::random();
     let mut pair = Pair::starting_at(limit - 3);

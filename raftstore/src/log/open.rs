@@ -25,12 +25,13 @@ pub struct Checkpoint {
 /// Extra fields of a checkpoint record, which follow the membership in the same protobuf message.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Condition {
-    /// The last entry that a state must have applied to continue from this checkpoint. The later entries up to the checkpoint are
-    /// membership changes and the empty first entries of new leaders, which the state machine never sees. `None`: the state needs
-    /// all entries.
+    /// The last entry that the state machine must have applied to continue from this checkpoint. Any later entries up to the
+    /// checkpoint are membership changes or the empty first entries of new leaders, which the state machine never sees. `None` means
+    /// that it must have applied all entries.
     #[prost(uint64, optional, tag = "15")]
     pub state: Option<u64>,
-    /// Acts like a [`Kind::Quarantine`] record after the checkpoint. It is a field because a crash could lose a separate record.
+    /// Has the same effect as a [`Kind::Quarantine`] record (a ban on voting) after the checkpoint. It is a field, because a crash
+    /// could lose a separate record.
     #[prost(uint64, tag = "16")]
     pub quarantine: u64,
     /// See [`Contents::vote_is_lost`].
@@ -91,10 +92,10 @@ pub struct Hole<F> {
     pub repairable: bool,
     /// True if the damage may have destroyed entries whose indexes are unknown.
     hides_entries: bool,
-    /// Index of the first entry of the first part.
+    /// Index of the first entry before the damage.
     pub first: u64,
     pub entries: VecDeque<Slot<F>>,
-    /// Index of the first entry of the second part, or [`UNKNOWN`] if the second part is empty.
+    /// Index of the first entry after the damage, or [`UNKNOWN`] if no entry follows.
     pub goes_on: u64,
 }
 
@@ -104,7 +105,7 @@ const VOTE_BYTES: usize = 8;
 /// Placeholder for the index of the first entry after damage, until such an entry is found.
 pub const UNKNOWN: u64 = u64::MAX;
 
-/// Bytes that had been durable and can't be read back.
+/// Damaged bytes in the log: they were synced to disk, but can't be read back.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the raft log is damaged: {file} fails verification at offset {offset}")]
 pub struct Damage {
@@ -116,7 +117,7 @@ pub struct Damage {
 pub enum OpenError {
     #[error("{file}: {error}")]
     Io { file: String, error: io::Error },
-    #[error("{dir} lacks a part of the raft log: entry {found} follows where entry {expected} should be")]
+    #[error("{dir} lacks a part of the raft log: expected entry {expected}, but found entry {found}")]
     Missing { dir: String, expected: u64, found: u64 },
     #[error("{file} belongs to member {:x} of cluster {:x}, not to this member", owner.member, owner.cluster)]
     Foreign { file: String, owner: Owner },
@@ -360,12 +361,13 @@ impl<F> Replay<F> {
     /// payload of an entry is damaged, `entry` is that entry's index.
     fn damage(&mut self, damage: Damage, bytes: usize, entry: Option<u64>) {
         let is_payload = entry.is_some();
-        // Damage of exactly a vote record's size hides no entry, because an entry's payload is either empty or longer than a vote's.
+        // A damaged range with exactly the size of a vote record cannot contain an entry. An entry's payload is either empty or longer
+        // than a vote's payload.
         let hides_entries = !is_payload && bytes != HEADER_BYTES + VOTE_BYTES;
         self.contents.vote_is_lost |= !is_payload;
         self.contents.reached += if is_payload { 1 } else { bytes.div_ceil(HEADER_BYTES) as u64 };
         let mut entries = std::mem::take(&mut self.contents.entries);
-        // The damaged entry had replaced all earlier entries from its index on.
+        // When the damaged entry was written, it replaced all existing entries with the same or a higher index.
         let replaced = entry.unwrap_or(UNKNOWN);
         if let Some(hole) = &mut self.contents.hole {
             hole.repairable &= is_payload;
@@ -404,13 +406,13 @@ impl<F> Replay<F> {
         }
         let next = hole.first + hole.entries.len() as u64;
         let before = (hole.first..=next).contains(&self.first).then(|| (self.first - hole.first) as usize);
-        // An entry that the damage hides may have replaced an earlier entry, unless the terms on both sides of the damage are equal.
+        // An entry in the damaged range may have replaced an earlier entry, unless the terms on both sides of the damage are equal.
         let fits = |before: &usize| {
             let term = before.checked_sub(1).map(|last| hole.entries[last].term);
             !hole.hides_entries || term.is_none_or(|term| term == self.contents.entries[0].term)
         };
-        // If the first part does not reach back to the log's start, then the damaged record had moved the start, and the earlier
-        // files are gone.
+        // If the entries before the damage begin later than the log's start, then the damaged record had advanced that start, and
+        // the earlier files have been removed.
         let reaches_start = hole.first <= start + 1;
         if reaches_start
             && !self.contents.entries.is_empty()

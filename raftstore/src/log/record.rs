@@ -73,7 +73,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// Reads the header at the beginning of `bytes`, or nothing if it isn't a header of the segment with this seed.
+    /// Reads the record header at the beginning of `bytes`. Returns `None` if it is not valid for the segment's checksum `seed`.
     pub fn read(seed: u32, bytes: &[u8]) -> Option<Header> {
         let mut rest = bytes.get(..HEADER_BYTES)?;
         let kind = Kind::from_number(rest[20]).filter(|_| rest[21..24] == [0; 3])?;
@@ -87,7 +87,7 @@ impl Header {
         let batch = rest.get_u32_le();
         rest.advance(4);
         let (term, index) = (rest.get_u64_le(), rest.get_u64_le());
-        // Refuse an index above `i64::MAX`. No log gets that far, and counting on from there could overflow.
+        // Refuse an index above `i64::MAX`. No real log gets that long, and incrementing such an index could overflow.
         let is_reachable = matches!(kind, Kind::Vote | Kind::Quarantine) || index <= i64::MAX as u64;
         is_reachable.then_some(Header {
             checksum,

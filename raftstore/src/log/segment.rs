@@ -42,7 +42,7 @@ pub fn header(owner: Owner, sequence: u64) -> [u8; SEGMENT_HEADER_BYTES] {
     header.try_into().expect("the header was resized to its length")
 }
 
-/// Sequence number and owner in a segment's header, or nothing if it isn't one.
+/// Returns the sequence number and the owner from a segment's header, or `None` if the bytes are not a valid header.
 pub fn read_header(bytes: &[u8]) -> Option<(u64, Owner)> {
     let number =
         |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a slice of eight bytes"));
@@ -64,7 +64,7 @@ pub struct Found {
     pub header: Header,
 }
 
-/// Bytes that had been durable and don't verify any more.
+/// A damaged range: its bytes were synced to disk, but no longer match their checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
     pub offset: usize,

@@ -1,4 +1,5 @@
-//! Tests the log on the files that a crash or damage can leave: every prefix, every lost sector, every damaged byte.
+//! Tests the log on files that a crash or damage can leave behind. The tests truncate the file at every length, drop every
+//! sector, and damage every byte.
 
 use super::*;
 use crate::vfs::Disk;

@@ -19,14 +19,14 @@ pub struct Addresses {
     connections: BTreeMap<u64, Connections>,
     /// New addresses of members, as other members have reported them.
     passed_on: BTreeMap<u64, String>,
-    /// Addresses that an operator has suggested, each with the name of the member to look for there, or `None` for any member.
+    /// Addresses that an operator has suggested. Each has the name of the expected member, or `None` if any member may be there.
     suggested: Vec<(Option<String>, String)>,
 }
 
 /// Connections from one member. There can be several, because an old and a new connection overlap when the member reconnects.
 struct Connections {
     count: usize,
-    /// Tick since which the member has had at least one connection without a break.
+    /// Tick since which the member has been connected without interruption.
     since: u64,
     url: String,
 }
@@ -39,7 +39,7 @@ impl Addresses {
 }
 
 impl<F: VfsFile> Machine<F> {
-    /// Notes that member `id` has connected, and can be reached at `url`.
+    /// Records that member `id` has connected, and can be reached at `url`.
     pub fn connected(&mut self, id: u64, url: String) {
         let new = Connections { count: 0, since: self.ticks, url: String::new() };
         let connections = self.addresses.connections.entry(id).or_insert(new);
@@ -49,7 +49,7 @@ impl<F: VfsFile> Machine<F> {
 
     /// A connection from another member has ended.
     pub fn connection_ended(&mut self, id: u64) {
-        // A member that was restarted can be connected again before the end of its earlier connection is noticed.
+        // A restarted member can reconnect before this member notices that the old connection has ended.
         match self.addresses.connections.get_mut(&id) {
             Some(connections) if connections.count > 1 => connections.count -= 1,
             _ => {
@@ -73,8 +73,8 @@ impl<F: VfsFile> Machine<F> {
 
     /// Addresses of the other members, the likeliest first.
     ///
-    /// The result includes every member that has connected to this member, even if it was added or moved while this member was
-    /// away. This member can learn of such a change only by answering the leader.
+    /// The result includes every member that has connected to this member. That covers members that were added or moved while this
+    /// member was offline. This member can learn of such a change only from the leader, so it must be able to answer the leader.
     pub fn contacts(&self) -> BTreeMap<u64, Vec<String>> {
         let Membership { members, removed, .. } = &*self.history.latest();
         let Addresses { connections, passed_on, suggested } = &self.addresses;

@@ -1,6 +1,6 @@
-//! Appends of this member that are in its log and not yet committed, and the leadership they belong to.
+//! Tracks this member's appends that are in its log but not yet committed, and the period of leadership that they belong to.
 //!
-//! Invariant: indexes and tickets grow from front to back. Only [`super::Machine`] uses it.
+//! Invariant: indexes and tickets grow from front to back. Only [`super::Machine`] uses this module.
 
 use crate::event::{Leadership, Ticket};
 use crate::rules::{Rule, broken};

@@ -39,7 +39,7 @@ impl<F: VfsFile> Machine<F> {
         self.propose(EntryType::EntryConfChange, data.into())
     }
 
-    /// True if this member leads, and the members are already as the change would make them.
+    /// True if this member is the leader, and the membership already reflects the change.
     pub fn is_in_force(&self, change: &Change) -> bool {
         let now = self.history.latest();
         self.node.raft.state == StateRole::Leader && now.after(change).is_ok_and(|after| after == *now)
@@ -162,9 +162,11 @@ pub struct Changing {
 pub enum ProposeChangeError {
     #[error("this member is not the leader")]
     NotLeader,
-    #[error("the outcome of the change is unknown: look at the list of members")]
+    #[error("the outcome of the membership change is unknown: check the list of members")]
     Unknown,
-    #[error("another leader took over before the change was final: it was not applied")]
+    #[error(
+        "the membership change was not applied, because the leader changed before the change was committed"
+    )]
     Lost,
     #[error("another membership change is in progress")]
     Pending,

@@ -37,7 +37,7 @@ const ENTRY_BYTES: usize = 1000;
 pub struct Cluster {
     pub members: Vec<(Machine<SimFile>, Log<SimDisk>)>,
     pub disks: Vec<SimDisk>,
-    /// The part that is stalled on each member. With [`Stall::Links`], the member's large messages are lost.
+    /// For each stalled member, the part that is stalled. With [`Stall::Links`], the member's large messages are lost.
     pub stalls: BTreeMap<u64, Stall>,
     /// Writes that wait for a disk that hangs.
     hanging: BTreeMap<u64, Write>,
@@ -58,8 +58,8 @@ impl Cluster {
         Cluster::with(|id| Settings { connected_ticks, ..settings(id) })
     }
 
-    /// Creates founding members whose initial states have these digests, without a leader. Each value of `run` gives the cluster's
-    /// history another name (see `Lineage`).
+    /// Creates a cluster without a leader. `founding` has the digests of the members' initial states. Each value of `run` gives
+    /// the cluster's history a different name (see `Lineage`).
     pub fn founded_on(founding: [u64; 3], run: u64) -> Cluster {
         Cluster::with(|id| Settings { founding: founding[id as usize - 1], run, ..settings(id) })
     }
@@ -162,7 +162,7 @@ impl Cluster {
     }
 }
 
-/// A snapshot without content, with its index.
+/// An empty snapshot that has only its index.
 struct Nothing(u64);
 
 impl SnapshotSink for Nothing {

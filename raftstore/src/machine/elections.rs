@@ -9,11 +9,12 @@ use std::time::Duration;
 
 /// Delay between the exit of the leader's process and the first election attempt.
 ///
-/// The members try in turn, and each attempt comes after twice the delay of the previous one. So two members rarely disturb each
-/// other, and later attempts leave enough time for an election with slow disks or connections.
+/// The members try in turn, and the delay doubles with each attempt. So two members rarely disturb each other, and later
+/// attempts leave enough time for an election with slow disks or connections.
 const FIRST_CALL: Duration = Duration::from_millis(20);
 
-/// Number of these early attempts. After them the election timeout has passed, and members start elections anyway.
+/// Number of early election attempts after the leader's exit. By the last attempt the election timeout has passed, and members
+/// start elections anyway.
 const CALLS_MAX: u32 = 6;
 
 /// Election timeouts after which an unfit member (see `is_unfit`) starts an election anyway, because it may be the only member
@@ -93,7 +94,7 @@ impl<F: VfsFile> Machine<F> {
         self.node.raft.promotable() && self.is_complete() && self.answers.is_none() && !self.is_unfit()
     }
 
-    /// True if this member has all that it needs to lead.
+    /// True if this member has all the data that it needs to become the leader.
     pub(super) fn is_complete(&self) -> bool {
         !self.is_behind_log() && !self.is_unsynced() && self.quarantine == 0 && self.may_deliver()
     }
@@ -127,7 +128,7 @@ impl<F: VfsFile> Machine<F> {
         }
     }
 
-    /// Position of this member among the voters other than `gone`. The voters start their elections in this order.
+    /// Position of this member among the voters, not counting the member `gone`. The voters start their elections in this order.
     fn turn_to_stand(&self, gone: u64) -> u32 {
         let membership = self.history.latest();
         let before = membership.voters().filter(|member| member.id != gone && member.id < self.settings.id);

@@ -47,7 +47,7 @@ impl<F> Stored<F> {
 pub struct Entries<F> {
     pub start: Position,
     stored: VecDeque<Stored<F>>,
-    /// The payloads of the entries from this index on are in memory.
+    /// The payloads of all entries at or after this index are in memory.
     cached_from: u64,
     cached_bytes: usize,
     /// Size of all entries, in memory or not.
@@ -56,10 +56,10 @@ pub struct Entries<F> {
     pub unwritten_bytes: usize,
     /// The last entry delivered to the state machine. Entries up to this index are read only to send them to other members.
     delivered: u64,
-    /// The last entry that could not be read for another member.
+    /// Index of the last entry that could not be read when it was to be sent to another member.
     unreadable: Cell<u64>,
     pub hard_state: HardState,
-    /// Members in force at the point from which raft-rs starts.
+    /// The membership at the log position from which raft-rs starts.
     pub initial: Arc<Membership>,
     /// Snapshots that can be sent, by receiver, and the receivers that wait for a snapshot.
     pub offers: RefCell<Offers>,
@@ -120,7 +120,7 @@ impl<F: VfsFile> Entries<F> {
         index.checked_sub(self.start.index + 1).map(|slot| slot as usize)
     }
 
-    /// Adds an entry that raft-rs has accepted, replacing the entries from its index on.
+    /// Adds an entry that raft-rs has accepted. It replaces all existing entries with the same or a higher index.
     pub fn push(&mut self, index: u64, term: u64, kind: Kind, payload: Bytes) {
         let slot = self.slot(index).expect("raft-rs replaces no entry that the state machine has applied");
         while self.stored.len() > slot {
@@ -135,7 +135,7 @@ impl<F: VfsFile> Entries<F> {
         self.stored.push_back(Stored { kind, term, payload: Some(payload), place: None });
     }
 
-    /// Notes where an entry was written, unless a newer entry has replaced it meanwhile.
+    /// Records where an entry was written in the files, unless a newer entry has replaced it during the write.
     pub fn placed(&mut self, index: u64, term: u64, place: Place<F>) {
         let stored = self.slot(index).and_then(|slot| self.stored.get_mut(slot));
         if let Some(stored) = stored.filter(|stored| stored.term == term) {
@@ -157,7 +157,7 @@ impl<F: VfsFile> Entries<F> {
         self.cached_bytes -= stored.payload.as_ref().map_or(0, Bytes::len);
     }
 
-    /// Drops the payloads from memory that have been both written and delivered. Payloads after `replicated` are kept, up to
+    /// Frees the payloads that have been both written and delivered. Payloads after the index `replicated` are kept, up to
     /// `CACHED_BYTES_MAX`, because a follower still needs them.
     pub fn evict(&mut self, delivered: u64, replicated: u64) {
         self.delivered = delivered;
@@ -201,14 +201,14 @@ impl<F: VfsFile> Entries<F> {
         }
         self.read(index).map_err(|error| {
             if self.unreadable.replace(index) != index {
-                tracing::error!(index, %error, "cannot read an entry of the raft log; members that lack it get a snapshot");
+                tracing::error!(index, %error, "cannot read an entry of the raft log; members that need this entry will get a snapshot instead");
             }
             StorageError::Compacted.into()
         })
     }
 
-    /// Returns the last entry up to `limit` that can be purged while keeping `kept` bytes. Returns `None` if the purge would free
-    /// less than `step` bytes.
+    /// Returns the highest index, at most `limit`, up to which the log can be purged so that `kept` bytes remain. Returns `None` if
+    /// the purge would free less than `step` bytes.
     pub fn purgeable(&self, limit: u64, kept: usize, step: usize) -> Option<u64> {
         let limit = self.offers.borrow().ready.iter().map(|(_, at)| at.index).fold(limit, u64::min);
         let mut room = self.bytes.checked_sub(kept).filter(|room| *room >= step)?;
@@ -307,7 +307,7 @@ impl<F: VfsFile> Storage for Entries<F> {
     }
 }
 
-/// The description of a snapshot that raft-rs passes on. The content travels on its own channel.
+/// Builds the snapshot metadata for raft-rs. The snapshot's content is sent on a separate channel.
 pub fn snapshot(at: &Position) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();

@@ -1,4 +1,4 @@
-//! The membership at each point of the log, from the log's start on.
+//! Tracks the membership at each position of the log.
 //!
 //! The log alone determines these memberships: its start record holds the first membership, and each applied change entry leads
 //! to the next. So nothing has to be kept consistent with the state machine's own file.
@@ -23,7 +23,7 @@ pub struct Position {
 
 pub struct History {
     start: Position,
-    /// Indexes of applied changes, each with the membership from there on. The first membership applies at the start of the log.
+    /// The index of each applied change, with the resulting membership. The first membership applies at the start of the log.
     memberships: VecDeque<(u64, Arc<Membership>)>,
 }
 
@@ -80,7 +80,7 @@ impl History {
         Arc::clone(&found.expect("the caller asks about entries of the log").1)
     }
 
-    /// Forgets the changes before the membership in force at this entry.
+    /// Forgets all memberships that are older than the membership in force at this entry.
     pub fn forget(&mut self, index: u64) {
         while self.memberships.len() > 1 && self.memberships[1].0 <= index {
             self.memberships.pop_front();

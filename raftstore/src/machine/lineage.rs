@@ -29,18 +29,18 @@ pub enum Divergence {
     )]
     Founding,
     #[error(
-        "this member belongs to an earlier cluster with the same members and flags: the other members have since created a new cluster, or \
+        "this member belongs to an earlier cluster with the same members and flags. The other members have created a new cluster, or \
          were restored from a snapshot"
     )]
     Name,
     #[error(
-        "this member has committed entries that the leader does not have: the disks of the other members were reverted to older copies, or \
-         those members have created a new cluster"
+        "this member has committed entries that the leader does not have. Either the disks of the other members were reverted to older \
+         copies, or those members have created a new cluster"
     )]
     Entries,
     #[error(
-        "this member has founded a cluster of its own, but an earlier cluster with the same ids still runs and counts it as a member: this \
-         member's data directory was emptied, restored or reverted to an older copy"
+        "this member has created a new cluster, but an earlier cluster with the same ids still runs and lists this member. \
+         This member's data directory was emptied, restored or reverted to an older copy"
     )]
     Refounded,
 }
@@ -49,12 +49,12 @@ pub enum Divergence {
 pub struct Lineages {
     /// Digest of the state that this member began with; zero if it is unknown, or the state has been replaced.
     founding: u64,
-    /// If this is a founding member without data: the digest of the other founders' state, which it waits for.
+    /// Set on a founding member without data, which waits to receive the other founders' state. This is the digest of that state.
     awaited: Option<u64>,
     /// True once the state machine has got an entry since the process started.
     pub has_applied: bool,
     has_had_leader: bool,
-    /// The lineage in the last message of each member that was not ignored.
+    /// For each member, the lineage (the id of its history) in the last message that was accepted from it.
     heard: BTreeMap<u64, Option<Lineage>>,
     /// Members whose messages are ignored. They are remembered so that the warning is logged only once.
     foreign: BTreeMap<u64, Divergence>,
@@ -113,12 +113,12 @@ impl<F: VfsFile> Machine<F> {
         self.lineages.has_had_leader |= self.node.raft.leader_id != 0;
         let leads_alone = matches!(self.role, Role::Leader(_)) && self.is_alone();
         if message.is_from_leader() && leads_alone && !self.history.latest().removed.contains(&message.from) {
-            // This member is the only member and leads, so a second leader means that two clusters accept writes.
+            // This member is the leader and the only member of its cluster. So a second leader means that two clusters accept writes.
             self.lineages.divergence = Some(Divergence::Refounded);
         }
         let mut difference = self.difference(message.lineage);
-        // A founder without data may have entries that other such founders can still commit. So it adopts another lineage only
-        // if it has no entries, or if a message from a leader shows that the founders with data have a quorum.
+        // A founder without data may have entries that other founders without data can still commit. So it adopts another lineage
+        // (history) in only two cases: it has no entries, or a message from a leader shows that the founders with data have a quorum.
         let is_free = message.is_from_leader() || self.node.raft.raft_log.last_index() == FOUNDING_INDEX;
         if difference.is_some() && self.is_empty_founder() && is_free && self.lineage().name == 0 {
             self.await_founding_state(message.lineage.unwrap_or_default().founding);
@@ -145,7 +145,8 @@ impl<F: VfsFile> Machine<F> {
         if message.is_from_leader() && has_searched && !self.lineages.has_had_leader {
             self.lineages.divergence = Some(difference);
         } else if message.kind != wire::LINEAGE && !message.is_from_leader() {
-            // Tell the sender this member's lineage. A sender without a leader may have no other way to learn why it is ignored.
+            // Send this member's lineage (the id of its history) back. A sender without a leader may have no other way to learn why it
+            // is ignored.
             self.tell(message.from, wire::LINEAGE, 0);
         }
         false
@@ -198,8 +199,8 @@ impl<F: VfsFile> Machine<F> {
         if !others.all(|member| heard.get(&member.id).map_or(!member.has_started(), Option::is_some)) {
             return;
         }
-        // Reuse a name that another member knows, unless this member still has its founding state. In that case it cannot have
-        // missed the entry with the name.
+        // Reuse the history's name if another member knows it. Skip that if this member still has its founding state, because then it
+        // cannot have missed the entry that set the name.
         let known = heard.values().flatten().find(|lineage| lineage.name != 0 && *founding == 0);
         let name = (self.settings.run ^ self.settings.id.rotate_left(32)).max(1);
         self.propose_change(&Change::Name(known.copied().unwrap_or(Lineage { founding: *founding, name })));

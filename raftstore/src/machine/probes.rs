@@ -18,7 +18,7 @@ const PADDING: &[u8] = &[0; 10_000];
 pub struct Probes {
     /// Ticks for which this member's requests have had no answer, as `[ordinary, urgent]`.
     request_ticks: [u64; 2],
-    /// Ticks since each follower was sent a probe that has not come back.
+    /// For each follower with an unanswered probe, the ticks since the probe was sent.
     pub unanswered: BTreeMap<u64, u64>,
     /// Tick at which the leader last sent probes to all followers.
     sent_at: Option<u64>,

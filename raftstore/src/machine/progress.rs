@@ -12,11 +12,11 @@ use raft::StateRole;
 use raft::eraftpb::{self, MessageType};
 use std::collections::BTreeMap;
 
-/// A member reports that it is slow after the election timeout divided by this number. The report must come early, because a
-/// commit can wait for two writes of a follower.
+/// A member reports that it is slow after this fraction (one third) of the election timeout. The report must come early, because
+/// a commit may have to wait for two writes of a follower.
 const SLOW_PART: u64 = 3;
 
-/// An append counts as large if it has at least the maximum message size divided by this number.
+/// An append counts as large if it has at least this fraction (one sixteenth) of the maximum message size.
 const LARGE_PART: usize = 16;
 
 /// Ticks within which a member that is reachable answers a heartbeat.
@@ -25,12 +25,12 @@ const HEARD_TICKS: u64 = 2;
 /// Reason why a leader has stepped down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stall {
-    #[error("its disk does not complete a write of the raft log")]
+    #[error("a write to the raft log hangs on its disk")]
     Disk,
     #[error("it does not apply committed entries, or does not serve requests")]
     StateMachine,
     #[error(
-        "large messages do not pass between it and the other members, although heartbeats do (check the MTU of the network)"
+        "heartbeats pass between this member and the others, but large messages do not (check the MTU of the network)"
     )]
     Links,
 }
@@ -45,7 +45,7 @@ pub struct Progress {
     followers: BTreeMap<u64, Wait>,
     /// The last large append to each follower: its term and index, and the tick at which it was sent or last seen arriving.
     pub large_appends: BTreeMap<u64, ((u64, u64), u64)>,
-    /// The last report of each member that is slow: its tick, and the ticks for which the member had made no progress.
+    /// The last report of each slow member: the tick of the report, and for how many ticks the member had made no progress.
     reports: BTreeMap<u64, (u64, u64)>,
     /// Tick at which this member stepped down because of its network links. It cannot tell whether the links work again until it
     /// leads again.
@@ -53,7 +53,7 @@ pub struct Progress {
     yielded: Option<Stall>,
 }
 
-/// Counts the ticks for which a log index has been below its target without growing.
+/// Counts the ticks during which a log index has not advanced, although it is below its target.
 #[derive(Default)]
 struct Wait {
     index: u64,
@@ -153,8 +153,8 @@ impl<F: VfsFile> Machine<F> {
         stall.or_else(|| self.lacks_links().then_some(Stall::Links))
     }
 
-    /// Steps down if the other members can go on, and tells the member with the longest log to start an election. This does not
-    /// use the leadership transfer of raft-rs, which would wait until that member has all entries.
+    /// Steps down if the other members can continue without this member, and tells the member with the longest log to start an
+    /// election. This does not use the leadership transfer of raft-rs, which would wait until that member has all entries.
     fn yield_because(&mut self, stall: Stall) -> bool {
         let membership = self.history.latest();
         let mut able = self.followers();

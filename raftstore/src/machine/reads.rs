@@ -26,17 +26,17 @@ pub struct Reads {
     /// Number of the last attempt.
     number: u64,
     requested: ReadTicket,
-    /// Attempts that can confirm readers, in their order.
+    /// Attempts (read index requests) whose answers can still confirm reads, oldest first.
     attempts: VecDeque<Attempt>,
     /// Ticks since the last attempt.
     ticks: u64,
-    /// The last ticket of each successful attempt, with the log index that the attempt's readers must see.
+    /// For each successful read index request: the log index that its readers must see, and the last read ticket that it covers.
     confirmed: VecDeque<(u64, ReadTicket)>,
     answered: ReadTicket,
 }
 
 impl Reads {
-    /// `run` is a number that no earlier run of this member has used.
+    /// `run` identifies this run of the process. No earlier run of this member has used the same number.
     pub fn new(id: u64, run: u64) -> Reads {
         Reads {
             id,
@@ -91,13 +91,13 @@ impl Reads {
         let answers = |attempt: &&Attempt| attempt.context == context && attempt.term == term;
         if let Some(up_to) = self.attempts.iter().rfind(answers).map(|attempt| attempt.up_to) {
             self.confirmed.push_back((index, up_to));
-            // Keep only the attempts that cover later readers.
+            // Keep only the attempts that also cover reads which are not confirmed yet.
             self.attempts.retain(|attempt| attempt.up_to > up_to);
         }
     }
 
-    /// Returns the last ticket that may be answered once everything up to `delivered` is applied, with the index that its
-    /// readers must see.
+    /// Returns the newest read ticket that may be answered once the entries up to `delivered` are applied. Also returns the log
+    /// index that those reads must see.
     pub fn readable(&mut self, delivered: u64) -> Option<(u64, ReadTicket)> {
         let delivered = if broken(Rule::ApplyBeforeReading) { u64::MAX } else { delivered };
         let mut last = None;

@@ -134,7 +134,7 @@ impl<F: VfsFile> Machine<F> {
     /// The state machine has switched to the snapshot.
     pub fn installed(&mut self) {
         (self.busy, self.renewing, self.progress.write_ticks) = (false, false, 0);
-        // Another snapshot can have arrived meanwhile.
+        // Another snapshot may have arrived during the installation.
         self.installing = self.unwritten.iter().any(|write| write.install.is_some());
         self.turn();
     }
@@ -188,7 +188,7 @@ impl<F: VfsFile> Machine<F> {
     }
 }
 
-/// Completes the installation of a snapshot that a crash interrupted after the state machine had switched to it.
+/// Completes the installation of a snapshot, if the process crashed after the state machine had switched to the snapshot.
 pub fn installed<F>(mut contents: Contents<F>, applied: Applied, records: &mut Vec<Record>) -> Contents<F> {
     let Some(incoming) = contents.incoming.take() else { return contents };
     // A snapshot of the founding state contains no applied entry, so it looks like the empty state that it should replace.
@@ -273,7 +273,7 @@ mod tests {
         let second = machine.node.mut_store().offers.get_mut().ready.pop().unwrap();
         let second_index = second.1.index;
         cluster.arrive(1, second);
-        // The leader's answer to a reader that asked before the first snapshot came.
+        // Simulate the leader's answer to a read that was requested before the first snapshot arrived.
         let machine = cluster.machine(3);
         let term = machine.status().term;
         machine.read(ReadTicket(1));

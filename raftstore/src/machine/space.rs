@@ -1,7 +1,7 @@
 //! Moves the leadership away from a member whose disk is full, as long as another member has space.
 //!
-//! A full member still votes, and acknowledges the entries that fit on its disk. At every tick it tells the leader that it is
-//! full, so that it is not chosen as the next leader. It starts an election only if no other member has won for a while.
+//! A member with a full disk still votes, and acknowledges the entries that fit. At every tick it reports the full disk to the
+//! leader, so that it is not chosen as the next leader. It starts an election only if no other member has won for a while.
 
 use super::{Follower, Machine};
 use crate::vfs::VfsFile;
@@ -35,12 +35,12 @@ impl<F: VfsFile> Machine<F> {
         self.space.is_full
     }
 
-    /// Another member has reported that it is full.
+    /// Records that another member has reported a full disk.
     pub(super) fn note_full(&mut self, id: u64) {
         self.space.others.insert(id, self.ticks);
     }
 
-    /// True if another member has lately reported that it is full.
+    /// True if member `id` has recently reported a full disk.
     pub(super) fn reports_full(&self, id: u64) -> bool {
         self.is_recent(self.space.others.get(&id))
     }
@@ -98,7 +98,7 @@ mod tests {
                 commit: first.committed,
                 ..Message::default()
             });
-            // Nothing is written.
+            // The test never performs the follower's writes, as if its disk were full.
             follower.turn();
         }
         assert_eq!(follower.status().last, first.last + MOST);

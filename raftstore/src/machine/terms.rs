@@ -16,16 +16,16 @@ use prost::Message as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Election timeouts between two reports that list the members which have not answered.
+/// Election timeouts between two reports of the members that have not sent their term yet.
 const AWAITED_TIMEOUTS: u64 = 30;
 
 /// The newest answer of each member: its term, and the members that it knows.
 pub type Answers = BTreeMap<u64, (u64, Membership)>;
 
 impl<F: VfsFile> Machine<F> {
-    /// Asks all other members for their terms, even members that have answered, because the answers change when members are added
-    /// or removed. The question and its answer carry the number of this run of the process. An answer to an earlier run can be
-    /// older than this member's last vote or acknowledgement.
+    /// Asks all other members for their terms. Members that have answered are asked again, because the answers change when members
+    /// are added or removed. Both the question and the answer identify this run of the process, because an answer to an earlier run
+    /// can be older than this member's last vote or acknowledgement.
     pub(super) fn ask_for_terms(&mut self) {
         let (membership, from, index) = (self.history.latest(), self.settings.id, self.settings.run);
         let others = membership.members.iter().map(|member| member.id).filter(|id| *id != from);
@@ -62,8 +62,8 @@ impl<F: VfsFile> Machine<F> {
         }
     }
 
-    /// The current members, plus those added by entries that are not known to be committed. The added members may already have
-    /// started an election.
+    /// The current members, plus the members that possibly uncommitted entries add. Those added members may already have started
+    /// an election.
     fn members_to_come(&self) -> Membership {
         let entries = self.node.store();
         let unknown = (self.delivered + 1..=entries.last()).filter(|index| !entries.is_visible(*index));

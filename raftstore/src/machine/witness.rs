@@ -19,7 +19,7 @@ impl<F: VfsFile> Machine<F> {
         self.history.latest().member(id).is_some_and(Member::is_witness)
     }
 
-    /// True if this member is a witness without a leader, and the message is from a candidate that it cannot vote for.
+    /// True if this witness should become a candidate: it knows no leader, and the message is from a candidate that it cannot vote for.
     pub(super) fn is_needed_by(&self, message: &Message) -> bool {
         let raft = &self.node.raft;
         message.msg_type == MessageType::MsgRequestPreVote

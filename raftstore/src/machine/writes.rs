@@ -125,8 +125,8 @@ impl<F: VfsFile> Machine<F> {
         vote_record(Vote { term: state.term, member: state.vote, commit: state.commit.min(last) })
     }
 
-    /// Returns copies of the newest vote and quarantine records. A write that releases files needs these copies, because the
-    /// originals may be in those files.
+    /// Returns copies of the newest records of the vote and of the quarantine (the ban on voting). A write that releases files needs
+    /// these copies, because the originals may be in those files.
     pub(super) fn vote_again(&self) -> Vec<Record> {
         let records = [self.vote_up_to(u64::MAX), quarantine_record(self.quarantine)];
         if broken(Rule::CarryVoteOver) || self.answers.is_some() { Vec::new() } else { records.into() }
@@ -159,22 +159,22 @@ impl<F: VfsFile> Machine<F> {
     }
 }
 
-/// Builds a checkpoint record, which stores a position in the log with its membership and a condition.
+/// Builds a checkpoint record, which stores a position in the log, its membership, and the extra fields in `condition`.
 pub fn checkpoint(kind: Kind, at: &Position, mut condition: Condition) -> Record {
     condition.state.take_if(|state| *state >= at.index || broken(Rule::KnowNeededState));
     let payload = [at.membership.encode_to_vec(), condition.encode_to_vec()].concat();
     Record { kind, term: at.term, index: at.index, payload: payload.into() }
 }
 
-/// The last entry that a state must have applied to continue from this checkpoint.
+/// The last entry that the state machine must have applied to continue from this checkpoint.
 pub fn needed(at: &Checkpoint) -> u64 {
     // A newly founded cluster begins with an empty state, or with the state that the founding member had before.
     let otherwise = if at.index == FOUNDING_INDEX { 0 } else { at.index };
     Condition::decode(&at.membership[..]).ok().and_then(|condition| condition.state).unwrap_or(otherwise)
 }
 
-/// The position in the log from which a state continues. This is the log's start if the state lacks only entries that are never
-/// delivered to the state machine.
+/// Returns the log position from which the state machine continues. This is the log's start if the state lacks only entries that
+/// are never delivered to the state machine.
 pub fn place(start: &Checkpoint, state: Applied) -> Applied {
     let reaches_start = (needed(start)..=start.index).contains(&state.index);
     if reaches_start { Applied { index: start.index, term: start.term } } else { state }

@@ -73,7 +73,7 @@ pub struct Greeting {
 pub enum Refusal {
     #[error("it belongs to another cluster")]
     OtherCluster = 1,
-    #[error("another member listens at its address")]
+    #[error("the address belongs to a different member than expected")]
     OtherMember = 2,
     #[error("this member has been removed from the cluster")]
     Removed = 3,
@@ -95,13 +95,13 @@ pub enum ConnectError {
         "{0:?} is not the URL of a member: use http://HOST:PORT or unix://PATH (https:// or unixs:// for TLS)"
     )]
     Url(String),
-    #[error("{0} needs TLS, and this member has no certificate for the other members")]
+    #[error("{0} needs TLS, but this member has no peer certificate")]
     NoTls(String),
     #[error(
         "{0} does not use TLS, but this member has a certificate: use https in all peer URLs, or in none"
     )]
     InTheClear(String),
-    #[error("its certificate belongs to another member")]
+    #[error("the peer's certificate belongs to a different member than expected")]
     Certificate,
     #[error(
         "client certificate authentication failed: the certificate has none of the names that are allowed for members"
@@ -160,7 +160,7 @@ async fn connect_tcp(host_and_port: &str) -> io::Result<TcpStream> {
     })
 }
 
-/// Sends the greeting, and begins TLS with the member of this name.
+/// Sends the greeting (the first message), and then starts TLS with the given server name.
 async fn introduce(
     mut stream: impl Stream + 'static,
     greeting: &Greeting,
@@ -268,8 +268,8 @@ async fn greet(
 }
 
 impl Greeting {
-    /// True if the certificate may speak for `member`. A request for the member list (roster) with an unknown member (id 0)
-    /// accepts any certificate.
+    /// True if the certificate is allowed to identify `member`. If a request for the member list (roster) names no member (id 0),
+    /// any certificate is accepted.
     fn allows(&self, certificate: &CertificateDer<'_>, member: u64) -> bool {
         self.channel == Channel::Roster && member == 0 || speaks_for(certificate, self.cluster, member)
     }
@@ -290,8 +290,12 @@ impl Greeting {
     async fn read(stream: &mut impl Stream) -> io::Result<(Greeting, bool)> {
         let mut fixed = [0; 38];
         stream.read_exact(&mut fixed).await?;
-        let invalid =
-            || io::Error::new(ErrorKind::InvalidData, "the caller is not a raft member of this release");
+        let invalid = || {
+            io::Error::new(
+                ErrorKind::InvalidData,
+                "the caller is not a raft member, or uses a different version of the peer protocol",
+            )
+        };
         if &fixed[..8] != MAGIC || fixed[8] != VERSION {
             return Err(invalid());
         }

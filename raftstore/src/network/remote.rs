@@ -14,7 +14,7 @@ pub struct Remote {
     pub local: Arc<Local>,
     pub id: u64,
     addresses: Arc<Mutex<Addresses>>,
-    /// Notified when the member has connected again, which ends the pauses between attempts to connect.
+    /// Notified when the member has connected again, so that the next connection attempt does not wait for its backoff.
     pub(super) is_back: Arc<Notify>,
 }
 
@@ -74,14 +74,15 @@ impl Remote {
         connected
     }
 
-    /// True if the member needs a certificate of the members' CA to answer at this URL.
+    /// True if the member that answers at this URL must present a certificate signed by the members' CA.
     fn proves_itself_at(&self, url: &str) -> bool {
         let is_secure = Address::parse(url).is_some_and(|(_, is_secure)| is_secure);
         is_secure && self.local.tls.as_ref().is_some_and(Tls::checks_members)
     }
 
-    /// True if the remote member has removed all other voters that the local member knows, as force-new-cluster does. Then no
-    /// second member can confirm the removal, and the removed members must not keep running as a separate cluster.
+    /// True if the remote member has removed all other voters that the local member knows, as force-new-cluster does. In that case
+    /// no second member can confirm the removal. The removal must count anyway, or the removed members would keep running as a
+    /// separate cluster.
     fn goes_on_alone(&self, Roster { membership, .. }: &Roster) -> bool {
         let known = self.local.membership.lock().expect("no holder of the membership panics");
         let mut others = known.voters().filter(|member| member.id != self.id);

@@ -22,7 +22,7 @@ pub const REQUESTS_MAX: usize = 4096;
 /// fail all other requests.
 const BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - 9;
 
-/// Bytes after which no further frame is added to a write.
+/// Frames are added to one write until it has this many bytes.
 const WRITE_BYTES: usize = 256 << 10;
 
 type Asker = oneshot::Sender<Result<Bytes, RequestError>>;
@@ -77,7 +77,7 @@ async fn send_questions(
     let (mut last, mut buffer, mut next) = (0u64, BytesMut::new(), Some(first));
     while let Some(question) = next {
         if question.answer.is_closed() || question.body.len() > BODY_BYTES_MAX {
-            // A write whose client has given up must not take effect much later.
+            // Drop a request whose client has given up, so that the write cannot take effect much later.
             question.fail(RequestError::NotSent);
         } else {
             waiting.places.acquire().await.expect("the semaphore is never closed").forget();
@@ -147,7 +147,7 @@ async fn send_answers(
     let mut buffer = BytesMut::new();
     while let Some((id, answer)) = answers.recv().await {
         places.add_permits(1);
-        // Hold `answer` until the write is done, because the state machine counts a large answer's memory until it is dropped.
+        // Keep `answer` alive until the write is done. The state machine counts a large answer's memory only until the answer is dropped.
         let answer = answer.filter(|answer| answer.len() <= BODY_BYTES_MAX);
         put_frame(&mut buffer, |buffer| {
             buffer.put_u64(id);

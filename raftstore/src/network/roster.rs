@@ -1,7 +1,7 @@
 //! The *roster* is a cluster's id and membership, which any member gives out on request.
 //!
-//! A machine asks for the roster in order to join. A member whose connection was refused because it has supposedly been removed
-//! asks for the roster to verify that claim.
+//! A machine asks for the roster in order to join. A member also asks for it when another member refuses its connection and
+//! claims that it was removed. The roster shows whether that claim is true.
 
 use super::connection::{
     Channel, ConnectError, Connection, Frames, GREETING_TIMEOUT, Greeting, Refusal, accept, connect,
@@ -52,8 +52,8 @@ async fn ask_at(url: &str, greeting: &Greeting, tls: Option<&Tls>) -> Result<Ros
         .map_err(|_| ConnectError::Timeout)??)
 }
 
-/// Asks the member at `url` for its roster, after it has refused this member as a removed member. Returns the roster if the
-/// roster confirms the removal. With TLS the roster is authenticated, whereas the refusal could have come from any machine.
+/// Asks the member at `url` for its roster (its member list), after it has claimed that this member was removed. Returns the
+/// roster if it confirms the removal. With TLS the roster is authenticated, whereas the claim could have come from any machine.
 pub async fn confirming_removal(local: &Local, to: u64, url: &str) -> Option<Roster> {
     let Local { cluster, member, tls, .. } = local;
     let greeting = Greeting { channel: Channel::Roster, cluster: *cluster, from: 0, to, url: String::new() };
@@ -65,8 +65,8 @@ async fn read(connection: Connection) -> io::Result<Roster> {
     Ok(Roster::decode(Frames::new(connection).next().await?)?)
 }
 
-/// Tells callers on these sockets that this member is still starting, so that other founders don't wait for its roster. Never
-/// returns.
+/// Tells callers on these sockets that this member is still starting, so that other founding members don't wait for its member
+/// list. Never returns.
 pub async fn refuse_while_starting(listeners: &[Listener], tls: Option<&Tls>) -> Infallible {
     let answer = async |listener: &Listener| -> io::Result<Infallible> {
         let listener = Accepting::new(listener.try_clone()?)?;

@@ -93,7 +93,7 @@ impl Tls {
         Ok(Tls { current: Mutex::new((load(&files)?, stamps)), files })
     }
 
-    /// True if only members with a certificate of the authority can connect.
+    /// True if a member can connect only with a certificate that the configured authority has signed.
     pub fn checks_members(&self) -> bool {
         self.files.authority.is_some()
     }
@@ -212,7 +212,7 @@ pub fn member_uri(cluster: u64, member: u64) -> String {
     format!("k0s://{cluster:x}/member/{member:x}")
 }
 
-/// True if the certificate may speak for `member`, because it names either that member or no member at all.
+/// True if the certificate is allowed to identify `member`. That is the case if it names that member, or no member at all.
 pub fn speaks_for(certificate: &CertificateDer<'_>, cluster: u64, member: u64) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
     let names = certificate.subject_alternative_name().ok().flatten();

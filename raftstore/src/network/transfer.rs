@@ -23,7 +23,7 @@ use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 /// Size of a chunk on the wire. A link that breaks often must be able to carry a whole chunk between two breaks.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// Chunks that are sent before the first of them is confirmed.
+/// Limit on the chunks that have been sent but not confirmed yet.
 const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
 /// Time without a confirmed chunk after which an interrupted transfer is given up.
@@ -237,7 +237,9 @@ pub async fn receive(local: &Arc<Local>, from: u64, connection: Connection) -> i
     let mut frames = Frames::new(reader);
     let header = Header::decode(frames.next().await?)?;
     if local.snapshot_term.fetch_max(header.leader_term, Ordering::Relaxed) > header.leader_term {
-        return Err(io::Error::other("a newer leader has sent a snapshot"));
+        return Err(io::Error::other(
+            "the snapshot is refused, because a newer leader has already sent a snapshot",
+        ));
     }
     // The sender may have abandoned an earlier connection that still looks open here. End that connection. Its task then leaves
     // the part of the snapshot that it has received in `local.partial`.
@@ -263,7 +265,7 @@ pub async fn receive(local: &Arc<Local>, from: u64, connection: Connection) -> i
         };
         let next = tokio::select! {
             next = next => next,
-            _ = replaced.changed() => Err(io::Error::other("a newer connection is sending a snapshot")),
+            _ = replaced.changed() => Err(io::Error::other("this snapshot transfer was replaced by a transfer on a newer connection")),
         };
         let mut frame = match next {
             Ok(frame) if !frame.is_empty() => frame,

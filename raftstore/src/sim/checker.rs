@@ -74,10 +74,10 @@ impl Checker {
         }
     }
 
-    /// The membership that is in force from an index on must be the same on every member.
+    /// Checks that all members have the same membership at this index.
     pub fn members(&mut self, member: u64, index: u64, hash: u64) -> Result<(), Violation> {
         if index == 0 {
-            // A new member only knows some addresses so far.
+            // At index 0, a new member knows only some addresses, and not the real membership.
             return Ok(());
         }
         match self.members.insert(index, hash).filter(|known| *known != hash) {
@@ -121,7 +121,7 @@ impl Checker {
         }
     }
 
-    /// Every acknowledged write must be in the order that all members have in the end.
+    /// Checks that every acknowledged write is in the final order of entries.
     pub fn finish(&self) -> Result<(), Violation> {
         for (index, operation) in &self.acknowledged {
             if self.entries.get(index).map(|entry| entry.operation) != Some(*operation) {

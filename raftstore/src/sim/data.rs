@@ -9,7 +9,7 @@ use super::state::{Effect, REGISTERS};
 use crate::machine::Applied;
 use bytes::Bytes;
 
-/// Makes the data of a member that has never started. Its last register has the given value.
+/// Creates the data of a member that has never started. The argument is the initial value of its last register.
 pub type NewData<'a> = &'a dyn Fn(u64) -> Option<Box<dyn Data>>;
 
 pub trait Data {

@@ -24,7 +24,7 @@ struct Names {
     earlier: Vec<BTreeMap<String, Arc<Mutex<Content>>>>,
     /// No file can grow.
     is_full: bool,
-    /// Operations that still succeed.
+    /// Number of operations that will still succeed before the disk fails.
     operations_left: Option<u32>,
     /// Operations left until the moment that [`SimDisk::rewind`] restores.
     until_marked: Option<u32>,
@@ -64,7 +64,7 @@ impl SimDisk {
         self.shared.lock().expect("the simulator has one thread")
     }
 
-    /// Counts an operation that changes the disk, and fails after the planned crash.
+    /// Counts an operation that changes the disk. Fails once the limit from `fail_after` is reached.
     fn operate(&self) -> io::Result<MutexGuard<'_, Names>> {
         let mut names = self.names_now();
         if names.until_marked == Some(0) {
@@ -94,7 +94,7 @@ impl SimDisk {
         SimDisk { shared: Arc::new(Mutex::new(self.names_now().copy())) }
     }
 
-    /// Marks the moment after this many further operations. This simulates a crash in code that must see no error: the code runs
+    /// Sets a mark after this many further operations. This simulates a crash in code that must not see an error: the code runs
     /// to its end, and [`SimDisk::rewind`] then undoes everything after the mark.
     pub fn mark_after(&self, operations: u32) {
         self.names_now().until_marked = Some(operations);
@@ -150,8 +150,8 @@ pub struct Damaged {
 }
 
 impl SimDisk {
-    /// Flips a bit in one byte, or in a run of bytes, of one of the log's files. The log's last batch, which begins at `end`
-    /// in the file `last`, is spared, because damage to it looks like a torn write.
+    /// Flips a bit in one byte, or in a run of bytes, in one of the log's files. The log's last batch is never damaged, because that
+    /// would look like a torn write. This batch begins at offset `end` in the file `last`.
     pub fn damage(&self, last: &str, end: usize, random: &mut Random) -> Option<Damaged> {
         let names = self.names_now();
         let files = names.live.keys().filter(|name| !name.ends_with(".log") || name.as_str() <= last);

@@ -60,7 +60,7 @@ pub struct Node {
     pub founding: u64,
     /// The member has stopped because the others have a different history.
     pub has_refused: bool,
-    /// The state machine stands still.
+    /// True while the state machine hangs.
     pub hangs: bool,
     real: Option<Real>,
     copy: Option<OlderCopy>,

@@ -30,7 +30,7 @@ pub enum Trouble {
     SlowSyncs,
     /// A disk completes no write for a long time.
     HangingDisk,
-    /// A state machine stands still for a long time.
+    /// A state machine hangs for a long time.
     HangingState,
     /// The links from a member pass only small messages.
     SmallMessages,
@@ -41,7 +41,7 @@ pub enum Trouble {
 }
 
 impl Trouble {
-    /// The kinds that can happen together.
+    /// The kinds of faults that can be combined in one run.
     pub const ALL: [Trouble; 22] = [
         Trouble::Crash,
         Trouble::PowerFailure,
@@ -78,7 +78,7 @@ pub struct Plan {
     pub seed: u64,
     pub trouble: BTreeSet<Trouble>,
     pub founders: u64,
-    /// Virtual time during which faults are injected. A period without faults follows, which is at most equally long.
+    /// Virtual time during which faults are injected. It is followed by a period without faults, of at most the same length.
     pub seconds: u64,
     /// If true, only one member has a fault at a time. So a majority is always healthy, and writes must continue.
     pub is_one_at_a_time: bool,
@@ -105,7 +105,7 @@ impl Plan {
         Plan { trouble: Trouble::ALL.into_iter().filter(happens).collect(), founders: 5, ..plan }
     }
 
-    /// A plan in which one member after the other, mostly the leader, answers but does not work.
+    /// A plan in which the members stall one after the other, usually the leader. A stalled member answers, but makes no progress.
     pub fn half_dead(seed: u64) -> Plan {
         let trouble =
             [Trouble::HangingDisk, Trouble::HangingState, Trouble::SmallMessages, Trouble::OlderCopy];

@@ -55,7 +55,7 @@ fn replay_a_seed() {
     first.unwrap();
 }
 
-/// Rules whose violation is not detected by hundreds of seeds, each with a scenario that detects it.
+/// Rules whose violation even hundreds of random runs do not detect. Each has a scenario that does detect the violation.
 const RARE: [(Rule, fn() -> bool); 9] = [
     (Rule::RememberVote, scenarios::votes_once),
     (Rule::AskForTerms, scenarios::follows_no_earlier_leader),

@@ -8,7 +8,7 @@ use crate::membership::{Change, Member};
 use crate::start::Start;
 use std::collections::BTreeSet;
 
-/// In a plan with one fault at a time: how long each fault lasts, and the time from the start of one fault to the next.
+/// For plans with one fault at a time: the duration of each fault, and the interval between the starts of two faults.
 const EPISODE: u64 = 8 * SECOND;
 pub const BETWEEN_EPISODES: u64 = 12 * SECOND;
 
@@ -77,7 +77,7 @@ impl World<'_> {
         };
         match kind {
             Trouble::Crash | Trouble::PowerFailure => {
-                // Sometimes the power fails for everybody.
+                // Sometimes the power fails for all members at once.
                 let all = kind == Trouble::PowerFailure && self.random.percent(15);
                 for id in if all { ids } else { vec![node] } {
                     self.crash(id, kind == Trouble::PowerFailure, 5 * SECOND);

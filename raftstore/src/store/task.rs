@@ -122,7 +122,7 @@ impl Task {
                 Some(file) = join(&mut self.preparing), if self.log.is_some() => {
                     let log = self.log.as_mut().expect("the condition of this branch says so");
                     or_stop(log.prepared(file));
-                    // A delayed write may have been waiting for this file.
+                    // A delayed write may have been waiting for the log's next file.
                     self.retry();
                 }
                 () = sleep_until(self.delayed.as_ref().map(|(_, at)| *at)) => self.retry(),
@@ -227,7 +227,8 @@ impl Task {
             }
             Arrival::Removed { by, is_certain } => {
                 self.removed_by.insert(by);
-                // Without certificates, a single report may come from an impostor, so a majority of the others must agree.
+                // Without certificates, a single report that this member was removed may come from an impostor. So a majority of the other
+                // members must report the removal.
                 let others = self.machine.membership().members.len().saturating_sub(1);
                 if is_certain || self.removed_by.len() > others / 2 {
                     self.state_machine.deliver(vec![Event::Removed]);
@@ -238,7 +239,7 @@ impl Task {
         }
     }
 
-    /// Passes the requests in the inbox to the machine.
+    /// Passes the requests in the inbox to the raft logic (`machine`).
     fn take_inbox(&mut self, heartbeat: Duration) {
         let mut inbox = self.shared.inbox.lock().expect("no holder of the inbox panics");
         let appends = std::mem::take(&mut inbox.appends);
@@ -288,7 +289,7 @@ impl Task {
             self.resignations.extend(resignations);
         }
         if stop && self.stop_at.is_none() {
-            // raft allows one election timeout for a leadership transfer, which is at least five heartbeats.
+            // raft allows one election timeout for a leadership transfer. That timeout is at least five heartbeats.
             let patience = if self.machine.hand_over() { 10 * heartbeat } else { Duration::ZERO };
             self.stop_at = Some(Instant::now() + patience);
         }
@@ -312,7 +313,7 @@ impl Task {
         }
     }
 
-    /// Carries out what the machine has decided.
+    /// Carries out what the raft logic (`machine`) has decided.
     fn carry_out(&mut self) {
         if let Some(divergence) = self.machine.divergence() {
             stop_diverged(&divergence, self.shared.member);
@@ -396,14 +397,14 @@ impl Task {
         }
     }
 
-    /// Notes why the log can't be written now, or with `None` that it is writable again.
+    /// Records the reason why the log can't be written now. `None` means that the log is writable again.
     fn stall(&mut self, reason: Option<io::Error>) {
         if self.shared.is_stalled.swap(reason.is_some(), Ordering::Relaxed) == reason.is_some() {
             return;
         }
         match reason {
             Some(error) => {
-                tracing::error!(%error, "the raft log cannot grow; this member waits until it can")
+                tracing::error!(%error, "the raft log cannot grow; this member waits until it can write to the log again")
             }
             None => tracing::warn!("the raft log is writable again"),
         }
@@ -493,7 +494,7 @@ fn or_stop<T>(result: io::Result<T>) -> T {
     result.unwrap_or_else(|error| stop_process(&format!("the raft log could not be written: {error}")))
 }
 
-/// Ends the process, because it is unknown what is on disk, and only a restart reads the log again.
+/// Ends the process after a fatal error. The content of the disk may then be unknown, and only a restart reads the log again.
 fn stop_process(reason: &str) -> ! {
     console::stop_process("stopping: the raft store can no longer guarantee durability", reason)
 }

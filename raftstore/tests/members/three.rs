@@ -63,7 +63,7 @@ fn founders(scheme: &str, count: usize, tls: Option<TlsFiles>) -> Vec<Seat> {
     addresses.into_iter().map(seat).collect()
 }
 
-/// Starts members at the same time: a founder waits until the others answer.
+/// Starts members at the same time, because a member that creates a cluster waits until the other members answer.
 fn start(seats: &[Seat]) -> Vec<Member> {
     std::thread::scope(|scope| {
         let starting: Vec<_> =
@@ -131,7 +131,7 @@ fn three_members_agree_and_go_on_without_the_leader() {
         let read = member.handle.read_index();
         member.wait("a read on any member", |state| state.readable >= read);
     }
-    // A follower's request reaches the leader's state machine, and the follower learns when no answer comes.
+    // A follower's request reaches the leader's state machine. If the leader sends no answer, the follower gets an error.
     let (at, _) = leader(&members);
     for member in &members {
         assert_eq!(run(member.handle.request("hello".into())).unwrap(), "hello: 20");
@@ -312,7 +312,7 @@ impl Roster {
     }
 }
 
-/// Wire numbers of three channels, and of three answers to a greeting.
+/// Numbers that the protocol uses for three channels, and for three answers to the greeting (a connection's first message).
 const URGENT: u8 = 1;
 const SNAPSHOTS: u8 = 4;
 const ROSTER: u8 = 5;
@@ -329,7 +329,8 @@ fn greeting(stream: &mut TcpStream) -> std::io::Result<(u8, u64)> {
     Ok((fixed[9], u64::from_be_bytes(fixed[20..28].try_into().unwrap())))
 }
 
-/// Tells each member that connects to this listener that it was removed, until each has reconnected several times.
+/// Tells each member that connects to this listener that the member was removed from the cluster. Returns when each member has
+/// reconnected several times.
 fn pretend_to_have_removed(members: &[&Member], listener: &TcpListener) {
     // The member that used this listener left it non-blocking.
     listener.set_nonblocking(false).unwrap();
@@ -419,7 +420,7 @@ fn callers_that_say_nothing_keep_no_member_out() {
     let address = seats[0].listener.local_addr().unwrap();
     let _silent: Vec<_> = (0..CALLERS).map(|_| TcpStream::connect(address).unwrap()).collect();
     let mut caller = TcpStream::connect(address).unwrap();
-    // A silent caller is closed after ten seconds at the latest.
+    // A member closes the connection of a silent caller after ten seconds at the latest.
     caller.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     caller.write_all(&[&b"raftpeer"[..], &[1, ROSTER, 0, 0], &[0; 26]].concat()).unwrap();
     let mut answer = [u8::MAX];

@@ -14,7 +14,7 @@ use crate::host::netlink::{ROUTE, dump, find};
 pub struct HostAddresses {
     /// Default of `spec.api.address`.
     pub address: IpAddr,
-    /// Every address that clients may use for this host. They are listed in the server certificate.
+    /// Every address that clients may use for this host. These addresses are listed in the server certificate.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -112,7 +112,7 @@ const IFA_LOCAL: u16 = 2;
 const IFA_CACHEINFO: u16 = 6;
 const IFA_F_SECONDARY: u8 = 1;
 const IFA_F_DEPRECATED: u8 = 0x20;
-/// Longest lifetime of a virtual IP of the controllers: three VRRP advertisements, 255 s apart.
+/// Longest lifetime that the controllers give to their virtual IP: three VRRP advertisements, 255 s apart.
 const VIRTUAL_SECONDS_MAX: u32 = 3 * 255;
 
 pub(crate) fn interfaces_by_index() -> io::Result<BTreeMap<u32, Interface>> {

@@ -77,10 +77,10 @@ impl Failure {
         match self {
             Failure::Unauthorized => "the cluster does not accept this node's credentials".to_owned(),
             Failure::OtherCa => {
-                "the controller has another CA than the cluster that this node joined".to_owned()
+                "the controller has another CA, not the CA of the cluster that this node joined".to_owned()
             }
             Failure::OtherTime => {
-                "the controller's certificate is not valid at this machine's time".to_owned()
+                "the controller's certificate is not valid according to this machine's clock".to_owned()
             }
             Failure::Refused(message) => message.clone(),
             Failure::Unreachable(reason) => format!("the Kubernetes API is unreachable ({reason})"),
@@ -91,11 +91,13 @@ impl Failure {
         match self {
             Failure::Unauthorized => NEW_TOKEN,
             Failure::OtherCa => {
-                "if the cluster's CA was replaced while this machine was off, make a token with `k0s token create --role=worker --expiry=1h` on a \
-                 controller, write it to this machine's token file (--token-file), and restart k0s; the node keeps its name and its pods"
+                "if the cluster's CA was replaced while this machine was off, make a token with `k0s token create --role=worker \
+                 --expiry=1h` on a controller. Write the token to this machine's token file (--token-file), and restart k0s. The node \
+                 keeps its name and its pods"
             }
             Failure::OtherTime => {
-                "set the clocks of both machines; if the clocks are correct, the CA has expired: see `k0s status` on a controller"
+                "set the clocks of this machine and of the controller. If the clocks are correct, the CA has expired: see `k0s status` \
+                 on a controller"
             }
             Failure::Refused(_) => "see `k0s status` on the controllers",
             Failure::Unreachable(_) => {

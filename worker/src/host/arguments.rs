@@ -31,8 +31,8 @@ impl Arguments {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Applies the user's arguments, and returns the arguments of k0s that they replaced. `given_by` names where the user wrote
-    /// the arguments.
+    /// Applies the user's arguments, and returns the arguments of k0s that were replaced. `given_by` names the flag or setting in
+    /// which the user wrote the arguments.
     pub fn override_with(
         &mut self,
         component: &'static str,

@@ -66,8 +66,8 @@ pub async fn answers(server: SocketAddr, name: &str) -> bool {
     false
 }
 
-/// Like [`answers`], for a node. A network policy may admit only pods, so retries are also sent from the network namespaces of
-/// some pods.
+/// Like [`answers`], but for a query from a node. A network policy may admit only queries from pods, so retries are also sent
+/// from the network namespaces of some pods.
 pub async fn answers_node(server: SocketAddr, name: &str) -> bool {
     for attempt in 0..ATTEMPTS {
         let pods = std::fs::read_dir(NETWORKS).into_iter().flatten().flatten();
@@ -116,13 +116,13 @@ fn socket(server: SocketAddr, network: Option<PathBuf>) -> io::Result<UdpSocket>
 /// Sends one query for records of the type `kind`. The message format is that of RFC 1035, section 4.1.
 async fn ask(socket: UdpSocket, server: SocketAddr, name: &str, kind: u8) -> io::Result<Answer> {
     let id: [u8; 2] = rand::random();
-    // Recursion is desired, and there is one question.
+    // The header's flags request recursion, and its counters announce one question.
     let mut query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
     for label in name.trim_end_matches('.').split('.') {
         query.push(label.len() as u8);
         query.extend(label.as_bytes());
     }
-    // The name ends, and the type and the class IN follow.
+    // A zero byte ends the name. The record type and the class IN follow.
     query.extend([0, 0, kind, 0, 1]);
     socket.connect(server).await?;
     socket.send(&query).await?;

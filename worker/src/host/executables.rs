@@ -32,7 +32,8 @@ const IMAGES_LINK: &str = "k0s-images.tar";
 #[derive(Debug, thiserror::Error)]
 pub enum MissingExecutable {
     #[error(
-        "{name} was not found in {searched}: get the programs and images with `k0s fetch`, or name their directory with --bin-dir DIR"
+        "{name} was not found in {searched}: get the programs and images with `k0s fetch`, or specify the directory that contains them \
+         with --bin-dir DIR"
     )]
     NotFound { name: String, searched: String },
     #[error(transparent)]
@@ -92,8 +93,8 @@ fn bundle() -> PathBuf {
 ///
 /// Embedded system images get a link in `<data>/images`, where a worker finds them like the user's own image bundles. If k0s
 /// itself is among the programs, this process executes the unpacked copy and starts again. The reason is that a first start runs
-/// from memory, which takes 34 MB that the kernel can't reclaim. Pass `is_repeatable: false` to prevent the second start if the
-/// first has consumed input that can't be read again, such as stdin.
+/// from memory, which takes 34 MB that the kernel can't reclaim. Pass `is_repeatable: false` to prevent that restart if this
+/// process has consumed input that can't be read again, such as stdin.
 pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
     let Some(payload) = Payload::open(&bundle())? else { return Ok(()) };
     let staged = paths.staged_bin_dir();
@@ -123,7 +124,7 @@ pub fn link_images(dir: &Path, paths: &Paths) -> Result<(), PayloadError> {
 }
 
 /// Refuses directories that belong to another user, and links that another user has put in place of the directories. Unpacked
-/// files are recognised only by their sizes, so their content can be trusted only if the directories can.
+/// files are recognised only by their sizes, so their content can be trusted only if the directories can be trusted.
 fn check_owners(data_dir: &Path, staged: &Path) -> Result<(), UntrustedDirectory> {
     for path in [data_dir, staged] {
         let mut found = [fs::symlink_metadata(path), fs::metadata(path)].into_iter().flatten();
@@ -194,8 +195,8 @@ impl SearchPath {
         })
     }
 
-    /// Returns a directory with the unpacked payload: `<data>/bin` if a node has already unpacked this release there, or else a
-    /// directory in the user's cache.
+    /// Returns a directory into which the embedded programs are unpacked: `<data>/bin` if a node has already unpacked this release
+    /// there, or else a directory in the user's cache.
     fn unpacked(&self, payload: &Payload) -> Result<PathBuf, MissingExecutable> {
         let trusted = check_owners(&self.data_dir, &self.staged);
         if trusted.is_ok() && payload.is_unpacked(&self.staged) {
@@ -215,8 +216,8 @@ fn fetched(paths: &Paths) -> Option<PathBuf> {
     (dir.is_dir() && check_owners(&paths.data_dir, &dir).is_ok() && !has_programs_inside()).then_some(dir)
 }
 
-/// Returns the directory of the running executable, if it was unpacked from a payload. An upgrade may have replaced the k0s
-/// binary since then, but the programs in this directory are still those of the running release.
+/// Returns the directory of the running executable, if that executable was unpacked from the k0s binary. An upgrade may have
+/// replaced the k0s binary since then, but the programs in this directory are still those of the running release.
 fn directory_of_unpacked() -> Option<PathBuf> {
     let own = env::current_exe().ok()?;
     let directory = own.parent()?;

@@ -1,7 +1,7 @@
-//! Writes files atomically, with their final mode and owner from the first moment.
+//! Writes files atomically. A file already has its final mode and owner when it appears.
 //!
-//! Invariant: a reader sees the old content or the new one, never a part, and a secret is never readable by more accounts than
-//! its final mode allows. Called for everything k0s keeps on disk outside of its datastore; knows nothing about the content.
+//! Invariant: a reader sees the old content or the new content, never a part, and a secret is never readable by more accounts than
+//! its final mode allows. This module writes all files that k0s keeps outside of its datastore, and does not interpret them.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
@@ -144,12 +144,15 @@ pub fn set_access(path: &Path, access: Access) -> Result<(), FileError> {
     let opened = open(libc::O_NOFOLLOW).and_then(|(found, file)| match found.is_symlink() {
         false => Ok(file),
         true if is_trusted(&found) => open(0).map(|(_, file)| file),
-        true => Err(io::Error::other(format!("it is a link that uid {} has made: remove it", found.uid()))),
+        true => Err(io::Error::other(format!(
+            "it is a symbolic link that belongs to another user (uid {}): remove the link",
+            found.uid()
+        ))),
     });
     set_access_of(&opened.map_err(FileError::on("inspect", path))?, path, access)
 }
 
-/// Works on the descriptor, because the file at `path` may have been replaced since it was opened.
+/// Sets mode and owner through the descriptor, because the file at `path` may have been replaced since it was opened.
 fn set_access_of(file: &File, path: &Path, access: Access) -> Result<(), FileError> {
     let found = file.metadata().map_err(FileError::on("inspect", path))?;
     let opened = format!("/proc/self/fd/{}", file.as_raw_fd());

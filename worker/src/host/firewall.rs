@@ -13,7 +13,7 @@ use self::rule::{Rule, Verdict};
 use super::netlink::{self, NETFILTER, find};
 
 pub const REMEDY: &str =
-    "allow that traffic; the manual's page Firewalls has rules for firewalld, ufw and nftables";
+    "allow that traffic; the page Firewalls in the manual has rules for firewalld, ufw and nftables";
 /// The kernel's limit for the depth of jumps between chains.
 const DEPTH_MAX: usize = 16;
 /// Name prefixes of the chains that pod networks create.

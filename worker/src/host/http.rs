@@ -1,4 +1,4 @@
-//! One HTTP/1 request on a connection that exists already, with a bounded reply.
+//! Sends one HTTP/1 request on an existing connection, and limits the size of the reply.
 //!
 //! Called by `health` and by the client of the status socket, which differ only in how they connect.
 

@@ -61,7 +61,8 @@ pub struct RuntimeLock {
 }
 
 impl RuntimeLock {
-    /// Locks the data directory itself, too: two run directories must not share one set of certificates.
+    /// Takes both locks. The data directory needs its own lock, because two instances with different run directories must not
+    /// share one set of certificates.
     pub fn take(paths: &Paths) -> Result<RuntimeLock, RuntimeConfigError> {
         let lock = paths.runtime_lock();
         let file = OpenOptions::new()

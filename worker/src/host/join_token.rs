@@ -20,8 +20,8 @@ use serde::Serialize;
 
 use crate::host::kubeconfig::yaml;
 
-/// How long a machine keeps retrying a token that the cluster rejects. The Secret of a pre-shared token is created only after the
-/// API server has started.
+/// How long a machine keeps retrying a token that the cluster rejects. Retries are needed because the Secret of a pre-shared
+/// token is created only after the API server has started.
 #[doc(hidden)]
 pub const KNOWN_WITHIN: std::time::Duration = std::time::Duration::from_secs(150);
 
@@ -119,7 +119,7 @@ impl BootstrapToken {
         BootstrapToken { id: text(ID_CHARS), secret: text(SECRET_CHARS) }
     }
 
-    /// `None` if the text is not `<id>.<secret>` in the characters of such a token.
+    /// Returns `None` unless the text has the form `<id>.<secret>`, with only the characters that a bootstrap token may contain.
     pub fn parse(text: &str) -> Option<BootstrapToken> {
         let (id, secret) = text.split_once('.')?;
         let is_valid = is_id(id) && is_word(secret, SECRET_CHARS);

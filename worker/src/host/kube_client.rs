@@ -28,7 +28,7 @@ const REQUEST_WITHIN: Duration = Duration::from_secs(36);
 const WATCH_WITHIN: Duration = Duration::from_secs(330);
 /// Timeout for the start of a reply to a node's request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
-/// Read timeout of a node's connection. The server ends a watch after 290 s.
+/// Read timeout of a node's connection. It is longer than the 290 s after which the server ends a watch.
 const SILENT_MAX: Duration = Duration::from_secs(300);
 /// Read timeout of a connection to a temporary API server.
 const TEMPORARY_SILENT_MAX: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ const TEMPORARY_SILENT_MAX: Duration = Duration::from_secs(30);
 pub enum Usage {
     /// A controller queries its own components. The whole reply has a timeout, which is long enough for slow webhooks.
     Controller,
-    /// A node asks a controller. The reply must begin soon, and may then take long on a slow network.
+    /// A node sends requests to a controller. The reply must begin soon, but may then take a long time on a slow network.
     Node,
     /// A command asks an API server that it has just started. Requests are repeated while that server is busy.
     TemporaryServer,

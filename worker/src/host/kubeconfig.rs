@@ -39,7 +39,7 @@ impl<'a> Kubeconfig<'a> {
     }
 }
 
-/// YAML with a value on each line and quotes only where they are needed: scripts take kubeconfigs apart with awk and sed.
+/// Writes YAML with one value on each line and quotes only where they are needed, because scripts parse kubeconfigs with awk and sed.
 pub fn yaml(value: &impl Serialize) -> String {
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
     serde_saphyr::to_string_with_options(value, options).expect("keys are strings, and values are plain")

@@ -4,9 +4,9 @@
 //! tracing ──► Output ──┬─► console: every line, or on a terminal only k0s's own steps, above the progress bar
 //!                      └─► <data>/logs/<component>.log, which `k0s logs` reads (long-running commands only)
 //! ```
-//! A long-running command logs to stdout from level info on, any other to stderr from level warning on, as upstream does. Colours
-//! are used only on a terminal and not with NO_COLOR. `cli` installs the log once. Invariant: in a long-running command logging never
-//! blocks, even when the terminal is stopped or the disk hangs: see [`Queue`].
+//! As in upstream, a long-running command logs to stdout, at level info and above. Other commands log to stderr, at level warning and
+//! above. Colours are used only on a terminal and not with NO_COLOR. `cli` installs the log once. Invariant: in a long-running command
+//! logging never blocks, even when the terminal is stopped or the disk hangs: see [`Queue`].
 
 mod files;
 mod journal;
@@ -74,7 +74,7 @@ struct Output {
     is_journal: bool,
     colours: Colours,
     is_quiet: AtomicBool,
-    /// The console's output queue. A short-lived command creates it only for its first progress bar.
+    /// The console's output queue. A short-lived command creates the queue only when it shows its first progress bar.
     queue: OnceLock<Queue>,
     files: Files,
 }
@@ -174,7 +174,8 @@ pub(super) fn draw(text: &str) {
 
 impl Output {
     fn queue(&self) -> &Queue {
-        let notice = |lost| format!("k0s: the console was not read, so {lost} log lines were lost");
+        let notice =
+            |lost| format!("k0s: the console output was not read fast enough, so {lost} log lines were lost");
         self.queue.get_or_init(|| match (self.console, self.is_terminal) {
             (Console::Short, _) => Queue::start(Terminal::new(io::stderr()), notice),
             (_, true) => Queue::start(Terminal::new(io::stdout()), notice),

@@ -1,8 +1,8 @@
 //! Marker files that record which directories belong to k0s, so that `k0s reset` and `k0s restore` delete nothing else.
 //!
 //! An empty marker claims its whole directory. In a directory that also has other programs' files, the marker begins with the
-//! line `shared`. The further lines list exceptions. An exception is an entry with a name that k0s uses, but it existed before k0s
-//! used the directory, so it does not belong to k0s.
+//! line `shared`. The further lines list exceptions: entries that have a name that k0s uses, but that existed before k0s used the
+//! directory. Such entries do not belong to k0s.
 //!
 //! Invariant: a marker is written once and never changed. Starts and restores write markers. This module deletes nothing.
 
@@ -174,10 +174,10 @@ impl Directory<'_> {
         })
     }
 
-    /// Determines which part of a directory belongs to k0s, if k0s has used the directory without marking it.
+    /// Determines which part of a directory belongs to k0s, for a directory that k0s has used without writing a marker file.
     pub fn unmarked_share(self) -> Share {
         let is_default = self.purpose == Purpose::Run && self.path == Path::new(ROOT_RUN_DIR);
-        // Releases that wrote no markers wrote no logs to this directory either.
+        // Releases that wrote no marker files also wrote no logs to this directory.
         let has_foreign_logs = self.path.join("logs").exists() && !self.path.join("logs/k0s.log").exists();
         match is_default || self.has_only_own_names() && !self.is_for_everyone() && !has_foreign_logs {
             true => Share::Whole,
@@ -198,7 +198,8 @@ impl Directory<'_> {
         })
     }
 
-    /// True if the directory has a file that only k0s creates. For the kubelet's directory, any kubelet's file counts.
+    /// True if the directory has a file that only k0s creates. In the kubelet's directory, a file counts even if another kubelet
+    /// has created it.
     pub fn was_used(self) -> bool {
         let has = |file: &str| self.path.join(file).exists();
         match self.purpose {
@@ -233,7 +234,7 @@ mod tests {
         names.iter().for_each(|name| fs::create_dir_all(dir.path().join(name)).unwrap());
         let directory = purpose.of(dir.path());
         directory.claim(Access::new(0o755)).unwrap();
-        // Files that are added later and later starts do not change the marker.
+        // The marker changes neither when files are added later, nor at later starts.
         ["later", "db"].iter().for_each(|name| fs::create_dir_all(dir.path().join(name)).unwrap());
         directory.claim(Access::new(0o755)).unwrap();
         directory.marked().unwrap()

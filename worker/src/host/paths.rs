@@ -33,7 +33,7 @@ pub enum PathsError {
     )]
     SocketPathTooLong { path: PathBuf, bytes: usize, flag: &'static str },
     #[error(
-        "{path} is not UTF-8, which the arguments of Kubernetes' components must be: choose another {flag}"
+        "{path} is not UTF-8, but Kubernetes components accept only UTF-8 arguments: choose another {flag}"
     )]
     NotUtf8 { path: PathBuf, flag: &'static str },
 }

@@ -67,7 +67,7 @@ pub fn name_holder(error: io::Error, address: Option<IpAddr>, port: u16) -> io::
     })
 }
 
-/// Names the port and its process, if this line of a component's log is Go's error for a port that is in use.
+/// If this line of a component's log is Go's error for a port that is in use, describes the port and the process that uses it.
 pub(crate) fn conflict_in(line: &str) -> Option<String> {
     let place = line.split_once(": bind: address already in use")?.0.rsplit(' ').next()?;
     let (address, port) = place.rsplit_once(':')?;

@@ -47,8 +47,8 @@ pub enum Severity {
     Warning,
 }
 
-/// Reports the problem of one subject. A subject has at most one problem at a time. Dropping the reporter removes the problem
-/// without logging.
+/// Reports the problem of one subject (a part of k0s or of the cluster). A subject has at most one problem at a time. Dropping the
+/// reporter removes the problem without logging.
 #[derive(Debug)]
 pub struct Reporter {
     number: u64,

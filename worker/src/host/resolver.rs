@@ -15,8 +15,8 @@ const SERVERS_MAX: usize = 3;
 /// The kubelet's limit on the number of search domains.
 const DOMAINS_MAX: usize = 32;
 
-pub const WILDCARD_REMEDY: &str = "remove the wildcard record, or remove the domain from the line `search` in the node's /etc/resolv.conf, or \
-    set `resolvConf` in a worker profile to a file without that domain; then recreate the node's pods";
+pub const WILDCARD_REMEDY: &str = "remove the wildcard record, or remove the domain from the `search` line in the node's \
+ /etc/resolv.conf. Alternatively, set `resolvConf` in a worker profile to a file without that domain. Then recreate the node's pods";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolver {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use super::addresses::{interfaces_by_index, ip_address, is_global};
 use super::netlink::{self, ROUTE, find};
 
-pub const REMEDY: &str = "narrow that route or renumber its network, or create the cluster again with other ranges in spec.network";
+pub const REMEDY: &str = "narrow that route or give its network other addresses, or create the cluster again with other ranges in spec.network";
 pub(crate) const OWN_PROTOCOL: u8 = 107;
 /// Size of `struct rtmsg`.
 const HEADER_BYTES: usize = 12;
@@ -15,7 +15,7 @@ const HEADER_BYTES: usize = 12;
 const PROTOCOLS_OF_CLUSTER: [u8; 4] = [12, 17, 80, OWN_PROTOCOL];
 /// Name prefixes of the interfaces that lead to pods and services.
 const INTERFACES_OF_CLUSTER: [&str; 6] = ["kube-", "cali", "tun-", "tunl0", "vxlan", "wireguard.cali"];
-/// A route with a shorter prefix is a default route, or part of a default route that a VPN has split.
+/// A route with a shorter prefix than this is a default route, or part of a default route that a VPN has split.
 const PREFIX_MIN: u8 = 8;
 
 struct Route {
@@ -58,7 +58,7 @@ fn first_overlap(mut others: Vec<Route>, pods: &[String], services: &[String]) -
     let of_pods = pods.iter().map(|range| (range, "podCIDR"));
     of_pods.chain(services.iter().map(|range| (range, "serviceCIDR"))).find_map(|(ours, field)| {
         let Route { range, interface, .. } = others.iter().find(|route| [has(ours, &route.range), has(&route.range, ours)].contains(&Some(true)))?;
-        Some(format!("{range} on {interface} overlaps {ours} of the cluster's {field}, so machines with such addresses may be unreachable"))
+        Some(format!("{range} on {interface} overlaps {ours} of the cluster's {field}, so machines with addresses in both ranges may be unreachable"))
     })
 }
 

@@ -1,7 +1,7 @@
-//! Problems that arise from the passing of time: work that is overdue, and an action that keeps failing.
+//! Problems that depend on time: work that is overdue, and an action that keeps failing.
 //!
-//! Invariant: these problems are reported by a thread of their own, so they appear even if the work has blocked its task or the
-//! whole runtime. Nothing here cancels or restarts any work.
+//! Invariant: a separate thread reports these problems, so they appear even if the work has blocked its task or the whole
+//! runtime. Nothing here cancels or restarts any work.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -52,7 +52,7 @@ struct Scheduled {
 }
 
 impl Deadline {
-    /// `work` is the subject of a sentence, such as "the check of the disks".
+    /// `work` names the work in the problem's message, where it is the subject of the sentence. Example: "the check of the disks".
     pub fn new(work: impl Display, within: Duration) -> Deadline {
         let key = Key::default();
         // A limit beyond the range of the clock is never reached.
@@ -106,7 +106,9 @@ impl Default for Key {
         static THREAD: Once = Once::new();
         THREAD.call_once(|| {
             if let Err(error) = std::thread::Builder::new().name("deadlines".to_owned()).spawn(follow) {
-                tracing::error!("overdue work will not be reported: cannot start a thread: {error}");
+                tracing::error!(
+                    "k0s will not report operations that hang, because it cannot start a thread: {error}"
+                );
             }
         });
         Key(NEXT.fetch_add(1, Ordering::Relaxed))

@@ -47,8 +47,8 @@ fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// Lists the cgroup v2 controllers under their v1 names too. `cgroup.controllers` lists neither `devices`, which is a kind of
-/// eBPF program in v2, nor `freezer`, which every v2 group has.
+/// Lists the cgroup v2 controllers, and adds their v1 names. Also adds `devices` and `freezer`, which `cgroup.controllers`
+/// omits. In v2, `devices` is a kind of eBPF program, and every group has a `freezer`.
 fn version_2_controllers(listed: &str, config: Option<&KernelConfig>) -> Vec<String> {
     let mut names: Vec<String> = listed.split_whitespace().map(str::to_owned).collect();
     for (successor, name) in [("cpu", "cpuacct"), ("io", "blkio")] {

@@ -61,7 +61,7 @@ fn judge(file: &Path) -> Outcome {
         ),
         _ if fs::read(file).is_ok_and(|bytes| bytes != text.as_bytes()) => Outcome::warning(
             shown,
-            "containerd reads only UTF-8 without a byte order mark; k0s converts drop-ins for it",
+            "containerd reads only UTF-8 without a byte order mark; k0s converts drop-in files to that encoding",
         ),
         _ => Outcome::pass(shown),
     }

@@ -32,7 +32,7 @@ enum Need {
 /// is listed after the parent, one level deeper.
 struct KernelOption(usize, &'static str, Need, &'static str);
 
-/// Options that a controller needs as well.
+/// Kernel options that every node needs, including a controller without pods.
 const OF_EVERY_NODE: [&str; 2] = ["NET", "INET"];
 /// Options that were renamed or merged, with their name in other kernels.
 const OTHER_NAMES: [(&str, &str); 6] = [

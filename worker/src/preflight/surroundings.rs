@@ -57,7 +57,7 @@ fn default_route() -> Outcome {
         ),
         false => Outcome::warning(
             "none",
-            "this machine has no address, and a node needs one: an address on a dummy interface is enough",
+            "this machine has no address, but a node needs an IP address: an address on a dummy interface is enough",
         ),
     }
 }

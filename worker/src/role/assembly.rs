@@ -27,7 +27,7 @@ pub(super) struct Assembled<'a> {
     pub profile: NodeProfile,
     /// The profile's KubeletConfiguration. Only `follow_profile` changes it.
     pub settings: watch::Sender<Map<String, Value>>,
-    /// True if the newest profile says that the controllers run k0s's cloud provider. Only `follow_profile` changes it.
+    /// True if the newest worker profile says that the controllers run k0s's cloud provider. Only `follow_profile` changes this value.
     pub has_own_cloud_provider: watch::Sender<bool>,
 }
 

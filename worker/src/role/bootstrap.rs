@@ -72,7 +72,7 @@ pub enum Join {
 /// Access to the API of one cluster.
 #[derive(Debug, Clone)]
 pub struct ApiAccess {
-    /// URL that the node was given.
+    /// URL of the API server that the node was given.
     server: String,
     /// The TLS server name (SNI) to send, if a proxy in front of the API routes connections by that name.
     server_name: Arc<OnceLock<String>>,
@@ -116,7 +116,7 @@ impl ApiAccess {
                     access.forget_certificates(paths)?;
                 } else if certificates::is_premature(&access.certificate()) {
                     tracing::warn!(
-                        "this node's certificate was issued while the clock was ahead, so it requests a new certificate"
+                        "this node's certificate was issued while the clock was ahead, so the node requests a new certificate"
                     );
                     access.forget_certificates(paths)?;
                 }
@@ -166,12 +166,12 @@ impl ApiAccess {
         Ok((!cas.is_empty()).then(|| ApiAccess { ca: Arc::new(STANDARD.encode(cas).into()), ..self }))
     }
 
-    /// Records that this access replaces an earlier access, which trusted the CAs `before`.
+    /// Records that the CAs of this `ApiAccess` replace the CAs in `before`, which the node trusted earlier.
     pub(super) fn note_replaced(&self, before: &[u8]) -> Result<(), FileError> {
         ReplacedCas::note_change(&self.kubelet_dir, before, &self.ca_certificate())
     }
 
-    /// Builds access to the cluster of the kubeconfig's current context, or to its first cluster if there is no such context.
+    /// Builds an `ApiAccess` for the cluster of the kubeconfig's current context. Without such a context, the first cluster is used.
     fn of(path: &Path, kubeconfig: Kubeconfig, kubelet_dir: &Path) -> Result<ApiAccess, AccessError> {
         let incomplete = || AccessError::Incomplete { path: path.to_owned() };
         let context =
@@ -204,7 +204,8 @@ impl ApiAccess {
         own == others || !certificates::all_in(&own).is_disjoint(&certificates::all_in(&others))
     }
 
-    /// Trusts these CAs from now on, in all clones and at the next start. A controller's node uses its controller's CAs instead.
+    /// Makes this value and all its clones trust these CAs, from now on and after a restart. A node that is also a controller uses
+    /// the controller's CAs instead.
     pub(super) async fn trust(&self, cas: &[u8], server: &str, paths: &Paths) -> Result<(), AccessError> {
         let new = match &self.bootstrap_file {
             Some(file) => ApiAccess::of(file, read(file)?, &self.kubelet_dir)?,
@@ -259,7 +260,7 @@ impl ApiAccess {
             .then(|| ApiAccess { server_name: Arc::new(host.into()), ..self.clone() })
     }
 
-    /// Makes this access and all its clones send the same TLS server name as `other`.
+    /// Makes this `ApiAccess` and all its clones send the same TLS server name as `other`.
     pub(super) fn take_server_name(&self, other: &ApiAccess) {
         if let Some(name) = other.server_name.get() {
             self.server_name.get_or_init(|| name.clone());
@@ -322,8 +323,8 @@ impl ApiAccess {
         client(self.config(server).await?)
     }
 
-    /// Returns a client for the controller at `host:port`. The client verifies the server's certificate against the same name as
-    /// the kubelet does when it connects through loopback.
+    /// Returns a client for the controller at `host:port`. The client verifies the server's certificate against the name that the
+    /// kubelet expects when it connects through loopback.
     pub(super) async fn direct_client(&self, address: &str) -> Result<kube::Client, AccessError> {
         let mut config = self.config(&format!("https://{address}")).await?;
         config.tls_server_name.get_or_insert_with(|| "127.0.0.1".to_owned());
@@ -403,7 +404,7 @@ impl ApiAccess {
 /// The error for a token from which [`ApiAccess::without_replaced_cas`] has removed every CA.
 pub(super) fn replaced_ca() -> AccessError {
     AccessError::Stale {
-        reason: "the join token has a CA that this node's cluster has replaced, or one that is older than the node's CA".to_owned(),
+        reason: "the join token has a CA that this node's cluster has replaced, or a CA that is older than the node's CA".to_owned(),
         remedy: "use a new token; if the cluster was restored from a backup with that CA, run `k0s certificate accept-ca --token-file FILE`, \
                  and restart k0s"
             .to_owned(),

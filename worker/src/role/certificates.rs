@@ -1,6 +1,7 @@
 //! The kubelet's two certificates: its client certificate for the API server, and its serving certificate.
 //!
-//! The kubelet requests and renews both. It does not check them against the node's name, and does not start if either is damaged.
+//! The kubelet requests and renews both certificates. It does not check them against the node's name, and it does not start if
+//! either certificate is damaged.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,8 +15,8 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::host::files::{self, Access, FileError};
 
 const FIRST: &str = "kubelet-client-first.pem";
-/// A certificate is overdue when less than 1/`OVERDUE_PART` of its lifetime is left. The kubelet renews it at the latest when a
-/// tenth is left, so renewal must be failing by then.
+/// A certificate is overdue when less than 1/`OVERDUE_PART` of its lifetime is left. The kubelet renews a certificate at the latest
+/// when a tenth is left, so an overdue certificate means that the renewal is failing.
 const OVERDUE_PART: u32 = 12;
 /// A clock difference up to this size counts as normal skew between two machines, and not as a sign of a corrected clock.
 const SKEW_MAX: time::Duration = time::Duration::minutes(5);

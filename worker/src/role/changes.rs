@@ -25,7 +25,7 @@ use crate::supervise::Group;
 
 /// Interval at which the watch of the worker profile is restarted, so that it uses the node's newest certificate.
 const PROFILE_EVERY: Duration = Duration::from_secs(10 * 60);
-/// Pauses before a port that was in use is tried again.
+/// Pauses between attempts to listen on a port that was in use.
 const PORTS_AGAIN: Backoff = Backoff::new(Duration::from_secs(2), RETRY_AFTER_MAX);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// Interval of looking for changes of the machine.
@@ -33,11 +33,11 @@ const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
 /// A round that takes longer than this is reported as overdue. One round may have to restart both containerd and the kubelet.
 const MACHINE_ROUND_WITHIN: Duration = Duration::from_secs(600);
 
-/// Follows changes to the list of controllers, and to the ports that lead to them. Most other changes to the profile take effect
-/// at the next start.
+/// Follows changes to the list of controllers, and to the loopback ports that forward to the controllers. Most other changes to the
+/// worker profile take effect at the next start.
 ///
-/// A controller's own node may read its profile before the controller has updated it. So shortly after the start, such a node
-/// also applies changes to the kubelet's settings.
+/// A node that is also a controller may read its profile before the controller has updated it. So shortly after the start, such a
+/// node also applies changes to the kubelet's settings.
 pub(super) async fn follow_profile(
     node: &Assembled<'_>,
     renewed: &Notify,
@@ -117,7 +117,7 @@ pub(super) async fn follow_machine(
                 if let Some(now) = client.settings_for_kubelet().await
                     && of_runtime.replace(now.clone()).is_some_and(|before| before != now)
                 {
-                    restart_because(group, node.kubelet(&machine), "the runtime has another cgroup driver").await;
+                    restart_because(group, node.kubelet(&machine), "the container runtime's cgroup driver has changed").await;
                 }
                 if let Some(reason) = machine.look() {
                     restart_because(group, node.kubelet(&machine), reason).await;

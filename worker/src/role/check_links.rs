@@ -8,7 +8,7 @@ use std::{fs, io};
 use crate::host::paths::Paths;
 use crate::status::report::{LINKS, Linking};
 
-/// Removes the links when dropped, because the next k0s to run may be a release without `k0s check`.
+/// Removes the links when dropped, because the k0s release that runs next may not support `k0s check`.
 pub(super) struct CheckLinks(pub Linking);
 
 impl CheckLinks {
@@ -16,7 +16,7 @@ impl CheckLinks {
         let link =
             |name: &str, target: &Path| atomic_file::replace_link(target, &Path::new(LINKS).join(name));
         fs::create_dir_all(LINKS)?;
-        // On its first start k0s may run from memory and have no path. Use the unpacked copy then.
+        // On its first start k0s may run from memory, so its executable has no path. In that case, use the unpacked copy.
         let own = std::env::current_exe()
             .and_then(fs::canonicalize)
             .or_else(|_| paths.staged_bin_dir().join("k0s").canonicalize())?;

@@ -2,8 +2,8 @@
 //!
 //! `identity` decides when stored credentials are replaced, and `bootstrap` stores them.
 //!
-//! Invariant: a server that this node cannot verify never makes the node return to an older CA or to its token. Such a server can
-//! only make the node try a token with a later CA, which the operator has put on the node.
+//! Invariant: a server that this node cannot verify never makes the node return to an older CA or to its token. At most, the node
+//! then tries a join token with a newer CA, if the operator has put such a token on the node.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ impl Connection {
         let has_token = given.is_some();
         let offered = given.map(|given| given.without_replaced_cas(&trusted)).transpose()?.flatten();
         let is_same_cluster = offered.as_ref().is_some_and(|offered| offered.shares_a_ca_with(&access));
-        // The controller that this node joined through may be gone, so also try the controller that a new token names.
+        // The controller that this node joined through may be gone, so also try the controller whose address is in the new token.
         let named = offered.as_ref().filter(|_| is_same_cluster).map(ApiAccess::server_address);
         let known = source.read_cache().unwrap_or_default().api_server_addresses;
         // Don't ask the cluster about an expired certificate, because the controllers may start later than this worker.
@@ -83,7 +83,8 @@ impl Connection {
                     Some(offered) if stored.must_join_again(offered).await => Stale::Rejected,
                     Some(_) if !is_same_cluster => {
                         tracing::warn!(
-                            "the join token is ignored, because it is for another cluster than this node's: to move the node to another \
+                            "the join token is ignored, because it is for another cluster, not the cluster that this node has joined: \
+                             to move the node to another \
                              cluster, run `k0s reset` first"
                         );
                         return Ok(stored);
@@ -175,7 +176,7 @@ impl Connection {
                 {
                     problem.report(
                         Severity::NotReady,
-                        format!("{error}, unless the token is pre-shared and its Secret is on its way"),
+                        format!("{error} (this is temporary if the token is pre-shared and its Secret is still being created)"),
                         "",
                     );
                 }
@@ -202,7 +203,7 @@ mod tests {
     use crate::host::join_token::{BootstrapToken, JoinToken, Role};
     use crate::host::paths::{PathChoices, Paths};
 
-    /// A worker that joined through a controller that is now gone, and a listener that simulates the remaining controller.
+    /// Test setup: a worker that joined through a controller that is now gone, and a listener that simulates the remaining controller.
     struct Joined {
         config: Config,
         source: Source,
@@ -282,7 +283,7 @@ mod tests {
         joined.config.kubelet.extra_args.insert("hostname-override".into(), "renamed".into());
         let refused = Connection::open(&joined.config, &joined.source, &mut ControllerPorts::default()).await;
         let error = refused.err().unwrap().to_string();
-        assert!(error.contains("host name has changed") && error.contains("to become renamed"), "{error}");
+        assert!(error.contains("host name has changed") && error.contains("To join as renamed"), "{error}");
         joined.give_token();
         assert!(!joined.reaches_the_other_controller().await.access.has_joined());
         assert!(certificates::client_file(&joined.config.kubelet.root_dir).exists());

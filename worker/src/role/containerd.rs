@@ -148,8 +148,8 @@ fn registries(drop_ins: &Texts, directory: &Path) -> String {
     }
 }
 
-/// Returns the paths to import so that containerd gets exactly these drop-ins. If a file's bytes on disk differ from the wanted
-/// text, that text is written to a file in `copies`, which is imported instead.
+/// Returns the paths that containerd must import to get exactly these drop-ins. If a file on disk differs from the wanted text,
+/// that text is written to a file in the directory `copies`, and the copy is imported instead.
 fn imports(drop_ins: &Texts, directory: &Path, copies: &Path) -> Result<Vec<PathBuf>, FileError> {
     let mut imports = Vec::new();
     for (path, text) in drop_ins {
@@ -167,8 +167,8 @@ fn imports(drop_ins: &Texts, directory: &Path, copies: &Path) -> Result<Vec<Path
     Ok(if is_everything { vec![directory.join("*.toml")] } else { imports })
 }
 
-/// Returns true if k0s manages the configuration: it begins with [`MANAGED`] (in any encoding that an editor may have saved it
-/// in), or a power cut has left it empty.
+/// Returns true if k0s manages the configuration file. That is the case if the file begins with [`MANAGED`] (in any encoding that an
+/// editor may have used), or if a power cut has left the file empty.
 pub(crate) fn is_managed(config: &[u8]) -> bool {
     text::decode(config).is_ok_and(|text| text.lines().next().is_none_or(|first| first.trim_end() == MANAGED))
 }

@@ -89,8 +89,8 @@ impl Probe for Readyz<'_> {
     }
 }
 
-/// Probes `servers`, and keeps the unhealthy servers in `avoided`. A problem is reported only for servers that the cluster has
-/// `listed`, because the controller that a node joined through may be gone permanently.
+/// Probes `servers`, and keeps the unhealthy servers in `avoided`. A problem is reported only for the servers in `listed`, which
+/// the cluster has published. The controller that a node joined through may be gone permanently, which is not a problem.
 pub async fn follow<P: Probe>(
     mut servers: watch::Receiver<Servers>,
     listed: &watch::Sender<Servers>,

@@ -2,8 +2,8 @@
 //! ports of node-local load balancing are for pods of the host network.
 //!
 //! Invariant: the API server that the node was given stays in the list of servers. It may be the user's own load balancer, and the only
-//! server that this node can reach. A port stays open until the worker role stops, because the pods that use it are replaced one after
-//! the other. `role` says which controllers there are; `load_balancer` forwards the connections.
+//! server that this node can reach. A port stays open until the worker role stops, because the pods that use the port are replaced
+//! only gradually. The module `role` provides the list of controllers, and `load_balancer` forwards the connections.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -18,7 +18,7 @@ use crate::role::load_balancer::{First, LoadBalancer, Servers};
 use crate::role::profile::NodeProfile;
 
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen on port {port} of loopback for connections to the controllers")]
+#[error("cannot listen on port {port} of the loopback address for connections to the controllers")]
 pub struct ListenError {
     port: u16,
     pub source: io::Error,
@@ -41,7 +41,8 @@ pub struct ControllerPorts {
 }
 
 impl ControllerPorts {
-    /// Creates the ports of a worker that was `given` some API servers and has `remembered` others from its cached profile.
+    /// Creates the ports of a worker. `given` has the API servers that the worker was given, and `remembered` has the servers
+    /// from its cached worker profile.
     pub fn of_worker(mut given: Servers, remembered: &[String]) -> ControllerPorts {
         given.dedup();
         let ports = ControllerPorts { given, ..ControllerPorts::default() };

@@ -58,7 +58,7 @@ pub(super) async fn run() -> Infallible {
 async fn server() -> io::Result<IpAddr> {
     let own = tokio::fs::read_to_string(resolv_conf::OF_HOST[0]).await?;
     resolv_conf::on_loopback(&own)
-        .ok_or_else(|| io::Error::other("/etc/resolv.conf names no server on loopback"))
+        .ok_or_else(|| io::Error::other("/etc/resolv.conf lists no DNS server with a loopback address"))
 }
 
 /// Waits until `/etc/resolv.conf` names a DNS server on loopback other than `old`.

@@ -34,8 +34,8 @@ impl Failures {
         self.note_at(Instant::now(), attempt.map_err(Into::into))
     }
 
-    /// Logs the error of a preparatory step. Such a step bypasses [`Failures::note`], because its success does not mean that the
-    /// action works.
+    /// Logs the error of a step that prepares the action. Such a step does not use [`Failures::note`], because its success does
+    /// not mean that the action works.
     pub fn log(&self, error: impl Into<BoxError>) {
         self.note::<()>(Err(error));
     }

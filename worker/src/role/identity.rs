@@ -38,7 +38,7 @@ impl Stale {
     pub(super) fn remedy(&self) -> String {
         match self {
             Stale::Renamed { old, new } => format!(
-                "to keep the node name {old}, restore the host name or start with --node-name={old}; to become {new}, {NEW_TOKEN}"
+                "to keep the node name {old}, restore the host name or start with --node-name={old}. To join as {new} instead, {NEW_TOKEN}"
             ),
             Stale::Damaged | Stale::Rejected => NEW_TOKEN.to_owned(),
         }
@@ -47,9 +47,12 @@ impl Stale {
     pub(super) fn log_new_certificate(&self) {
         match self {
             Stale::Renamed { old, new } => tracing::warn!(
-                "{self}, so it joins the cluster as {new}; remove the old node, whose pods then move: `k0s kubectl delete node {old}`"
+                "{self}, so the node joins the cluster as {new}. Remove the old node, so that its pods are scheduled again: `k0s \
+                 kubectl delete node {old}`"
             ),
-            Stale::Damaged | Stale::Rejected => tracing::warn!("{self}, so it requests a new one"),
+            Stale::Damaged | Stale::Rejected => {
+                tracing::warn!("{self}, so the node requests a new certificate")
+            }
         }
     }
 }
@@ -64,7 +67,7 @@ impl fmt::Display for Stale {
     }
 }
 
-/// Checks that Kubernetes takes `name` as the name of a node, and as the value of its label `kubernetes.io/hostname`.
+/// Checks that Kubernetes accepts `name` as the name of a node, and as the value of its label `kubernetes.io/hostname`.
 pub fn check_name(name: &str) -> Result<(), InvalidName> {
     const BYTES_MAX: usize = 63;
     let is_part = |part: &str| {
@@ -79,8 +82,8 @@ pub fn check_name(name: &str) -> Result<(), InvalidName> {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the host name {0:?} cannot be the name of a node, which has at most 63 letters, digits, '-' and '.', with a letter or digit at each \
-     end: change the host name, or start with --node-name=NAME"
+    "the host name {0:?} cannot be the name of a node. A node name has at most 63 characters (letters, digits, '-' and '.'), and begins \
+     and ends with a letter or digit. Change the host name, or start with --node-name=NAME"
 )]
 pub struct InvalidName(String);
 

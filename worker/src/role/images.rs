@@ -53,7 +53,7 @@ pub fn names_in(file: &Path) -> io::Result<Vec<String>> {
     }
 }
 
-/// Held during an import, because containerd lists an image before the image is known to be complete.
+/// This lock is held during an import, because containerd lists an image before the image is known to be complete.
 pub(super) static IMPORTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 fn time_of(file: &fs::Metadata) -> String {
@@ -79,7 +79,7 @@ pub enum ImportError {
         "{path} is ignored: it is not a tar archive, either plain or compressed with gzip, zstd, xz or bzip2"
     )]
     NoArchive { path: PathBuf },
-    #[error("{path} is ignored: its name says that it is not complete")]
+    #[error("{path} is ignored: its name marks it as an incomplete file")]
     Unfinished { path: PathBuf },
 }
 
@@ -105,7 +105,7 @@ impl ImportError {
                 "decompressing may take at most 1 GiB of memory: compress the archive with a smaller window"
             }
             ImportError::Read { .. } | ImportError::Refused { .. } => {
-                "check that the file is a complete archive of `docker save` or an OCI layout, and that the disk has room"
+                "check that the file is a complete archive in the `docker save` or OCI layout format, and that the disk has room"
             }
             ImportError::NoArchive { .. } => "replace the file or remove it",
             ImportError::Unfinished { .. } => "rename the file when it is complete",
@@ -142,7 +142,7 @@ pub struct Progress {
     imported: Files,
     /// All files found at the last scan of the directory.
     seen: Files,
-    /// Time until the next attempt, which each scan counts down. `None` if nothing is left to do.
+    /// Time until the next import attempt. Each scan of the directory reduces it. `None` if nothing is left to do.
     next_attempt: Option<Duration>,
     /// The pauses between attempts. `None` before this process's first attempt. If the first attempt fails, the next scan repeats it.
     retry: Option<Backoff>,
@@ -171,7 +171,7 @@ impl Bundles {
         broken.map_or(Ok(()), |reason| Err(ImportError::Refused { path: name.to_owned(), reason }))
     }
 
-    /// Keeps containerd's images in line with the files.
+    /// Keeps containerd's images in sync with the bundle files.
     pub async fn follow(mut self) -> Infallible {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -262,7 +262,7 @@ impl Bundles {
                         self.reporter(path).resolve();
                     } else {
                         let message = format!(
-                            "pods cannot use all images of {}: {}",
+                            "pods cannot use some images of {}: {}",
                             path.display(),
                             unusable.join(", ")
                         );

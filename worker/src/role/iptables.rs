@@ -1,8 +1,8 @@
-//! iptables for the kubelet and for network plugins, which run it on the host by name.
+//! Provides iptables for the kubelet and for network plugins, which run it on the host by name.
 //!
 //! iptables stores its rules in one of two kernel backends (the modes nft and legacy), and programs in different modes do not see
-//! each other's rules. So the mode is chosen once, by what the host uses already. Links in `<data>/bin`, which comes first in
-//! PATH, lead to the program for that mode.
+//! each other's rules. So k0s chooses the mode once, and prefers the mode that the host already uses. Links in `<data>/bin`, which
+//! comes first in PATH, lead to the program for that mode.
 //!
 //! If the host has its own iptables in PATH, that program is used, with three exceptions: the user asks for a mode, the host's rules
 //! are in the other mode, or the host's program is in mode nft and older than ours. In mode nft, an iptables release cannot always
@@ -150,8 +150,8 @@ fn release(version: &str) -> Vec<u32> {
     number.split('.').map_while(|part| part.parse().ok()).collect()
 }
 
-/// Returns the mode that a Kubernetes node has used on this host. Without such a hint, returns legacy if that mode has more rules,
-/// and otherwise `None`.
+/// Returns the mode that a Kubernetes node has used on this host, as shown by the kubelet's chains. Without those chains, returns
+/// legacy if that mode has more rules, and otherwise `None`.
 fn detect(nft: &str, legacy: &str) -> Option<Mode> {
     let has_hint = |rules: &str| HINTS.iter().any(|hint| rules.contains(hint));
     let count = |rules: &str| rules.lines().filter(|line| line.starts_with("-A")).count();

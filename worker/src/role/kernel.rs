@@ -71,8 +71,8 @@ pub fn forward_ipv6() {
     }
 }
 
-/// Turns on forwarding, after setting `accept_ra` to 2 on the host's interfaces. Without that, an interface that forwards drops
-/// the default route that it learned from router advertisements, and ignores further advertisements.
+/// Turns on forwarding, after setting `accept_ra` to 2 on the host's interfaces. Without that setting, a forwarding interface
+/// removes the default route that it learned from router advertisements, and ignores further advertisements.
 fn forward_ipv6_in(settings: &Path) -> io::Result<()> {
     for interface in fs::read_dir(settings)? {
         let interface = interface?;
@@ -125,7 +125,9 @@ fn share_mounts() -> io::Result<()> {
     if changed != 0 {
         return Err(io::Error::last_os_error());
     }
-    tracing::info!("made the mounts of this machine shared, so that pods can see and provide them");
+    tracing::info!(
+        "made the mounts of this machine shared, so that mounts propagate between this machine and pods"
+    );
     Ok(())
 }
 

@@ -30,7 +30,7 @@ pub const NAME: &str = "kubelet";
 const HOSTNAME_OVERRIDE: &str = "hostname-override";
 const NODE_IP: &str = "node-ip";
 const RESOLV_CONF: &str = "resolvConf";
-/// The container runtime's cgroup (`--runtime-cgroups`). As in upstream, the worker profile moves the kubelet into it too.
+/// The container runtime's cgroup (`--runtime-cgroups`). As in upstream, the worker profile moves the kubelet into this cgroup too.
 const RUNTIME_CGROUP: &str = "/system.slice/containerd.service";
 /// The kubelet deletes images when disk usage exceeds the first percentage, until usage falls to the second.
 const IMAGE_LIMITS: [&str; 2] = ["imageGCHighThresholdPercent", "imageGCLowThresholdPercent"];
@@ -52,7 +52,7 @@ pub enum KubeletError {
     Missing(#[from] MissingExecutable),
 }
 
-/// `key[=value]:effect`, as `kubectl taint` takes it, or a key alone, which upstream accepts and which has no effect.
+/// A taint in kubectl's form `key[=value]:effect`. A key alone is accepted too, as in upstream, but is ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Taint {
     key: String,
@@ -123,12 +123,12 @@ pub struct Facts<'a> {
     /// The node's addresses if the kubelet does not find them by itself.
     pub node_ips: Vec<IpAddr>,
     pub node_name: &'a str,
-    /// The `resolv.conf` for pods that use the host's DNS. `None` if the user has chosen a file.
+    /// The `resolv.conf` for pods that use the host's DNS. `None` if the user has chosen their own `resolv.conf`.
     pub resolv_conf: Option<&'a Path>,
     /// URL of the container runtime's socket.
     pub runtime_endpoint: &'a str,
     pub credentials: &'a KubeletFiles,
-    /// PEM text of the CA whose clients may use the kubelet's API.
+    /// PEM text of the CA that signs the certificates of the clients that may use the kubelet's API.
     pub ca_certificate: &'a [u8],
 }
 
@@ -238,7 +238,7 @@ impl KubeletOptions {
         configuration.insert("containerRuntimeEndpoint".to_owned(), json!(facts.runtime_endpoint));
         let certificates = object(object(&mut configuration, "authentication"), "x509");
         certificates.insert("clientCAFile".to_owned(), json!(ca));
-        // The API server refuses a node with a taint that has no effect.
+        // The API server refuses a node that has a taint with an empty `effect` field.
         let taints: Vec<_> = self.taints.iter().filter(|taint| !taint.effect.is_empty()).collect();
         if !taints.is_empty() {
             // As in upstream, these taints replace the profile's taints. Merging could duplicate a taint, and the API server refuses
@@ -343,8 +343,8 @@ impl Machine {
 /// of the memory on a 384 MB machine.
 const SMALL_MEMORY_BYTES: u64 = 900 << 20;
 
-/// Free space that the kubelet keeps on a large disk. By default it evicts pods and deletes images when 15 % are left, which may be
-/// hundreds of gigabytes.
+/// Free space that the kubelet keeps on a large disk. By default the kubelet evicts pods and deletes images when 15 % of the disk
+/// is free, which may be hundreds of gigabytes.
 #[derive(Debug, PartialEq, Eq)]
 struct DiskReserve {
     /// Images are deleted when more than this percentage of the disk is in use.

@@ -28,8 +28,8 @@ pub fn check_pair(key: &str, value: &str) -> Result<(), &'static str> {
     match is_domain && !name.is_empty() && is_name(name) && is_name(value) {
         true => Ok(()),
         false => Err(
-            "must have a key like name or example.com/name, and a name and a value of at most 63 letters, digits, '-', '_' and '.' that \
-             begin and end with a letter or digit",
+            "must have a key like name or example.com/name. The name and the value may each have at most 63 characters (letters, \
+             digits, '-', '_' and '.'), and must begin and end with a letter or digit",
         ),
     }
 }
@@ -45,7 +45,7 @@ pub fn check_label(label: &str) -> Result<(), &'static str> {
     let is_allowed = ALLOWED.contains(&key) || is_below([".kubelet.kubernetes.io", ".node.kubernetes.io"]);
     match is_below([".kubernetes.io", ".k8s.io"]) && !is_allowed {
         true => Err(
-            "is one of Kubernetes' own, which a node may not give itself: set it with `k0s kubectl label node`",
+            "is reserved by Kubernetes, so a node may not set it on itself: set it with `k0s kubectl label node`",
         ),
         false => Ok(()),
     }

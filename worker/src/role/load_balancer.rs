@@ -1,7 +1,7 @@
-//! A TCP load balancer that forwards connections to any controller that answers. A node runs it on loopback, and a controller on
-//! its virtual IP.
+//! A TCP load balancer that forwards connections to any controller that answers. A node runs it on loopback, and a controller runs it
+//! on its virtual IP.
 //!
-//! Upstream runs Envoy in a pod for this; here it is a task of the k0s process. Invariant: a connection reaches a server that
+//! Upstream runs Envoy in a pod for this purpose, while we use a task of the k0s process. Invariant: a connection reaches a server that
 //! accepted it, or is closed. TLS passes through untouched, so the client still checks the server's certificate.
 //! `controller_ports` decides who connects here and which servers there are. `controller_health` decides which servers are avoided.
 
@@ -25,7 +25,7 @@ use crate::host::accept;
 const CONNECTIONS_MAX: usize = 1024;
 /// Time for a server to accept a connection before the next one is tried.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// Time without an answer after which a connection to a server is given up, so that clients notice a machine that lost power.
+/// A connection to a server is closed after this long without an answer, so that clients notice a machine that lost power.
 const SILENT_MAX: Duration = Duration::from_secs(15);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 
@@ -111,7 +111,7 @@ async fn forward(
         match connect(&servers[place]).await {
             Ok(mut server) => {
                 next.store(place + usize::from(first == First::Next), Ordering::Relaxed);
-                // If an avoided server was the last resort, keep its connection until the set of avoided servers changes.
+                // If the connection went to an avoided server as a last resort, keep it open until the set of avoided servers changes.
                 let is_left = |now: &BTreeSet<String>| *now != at_first && now.contains(&servers[place]);
                 tokio::select! {
                     // Either side may end the connection in any way.

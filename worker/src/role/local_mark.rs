@@ -1,5 +1,5 @@
-//! A marker file for a worker that asks for the node name of a controller without pods. The file proves to that controller that
-//! the worker runs on the same machine, as root.
+//! A marker file that a worker creates when it requests a node name that belongs to a controller without pods. The file proves to
+//! that controller that the worker runs on the same machine, as root.
 //!
 //! The controller and the worker have different run directories, so the file is in `/run` itself, where only root can write.
 

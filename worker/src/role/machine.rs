@@ -1,7 +1,7 @@
 //! Tracks the facts about the machine that the kubelet is started with: addresses, DNS servers, the host name, and the remaining
-//! lifetime of its certificates.
+//! lifetime of the kubelet's certificates.
 //!
-//! `changes` restarts the kubelet when [`Machine::look`] says so. Pods keep running meanwhile.
+//! The module `changes` restarts the kubelet when [`Machine::look`] returns a reason. Pods keep running during the restart.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ pub(super) struct Machine<'a> {
     pub name: String,
     /// The node's addresses, if the kubelet does not find them by itself.
     pub addresses: Vec<IpAddr>,
-    /// The `resolv.conf` for pods. `None` if the user has chosen a file.
+    /// The `resolv.conf` for pods. `None` if the user has chosen their own `resolv.conf`.
     pub resolv_conf: Option<PathBuf>,
     has_overdue_certificate: bool,
     started: Instant,
@@ -88,7 +88,7 @@ impl<'a> Machine<'a> {
         let changes = [
             (self.follow_addresses(), "this machine's addresses have changed"),
             (self.follow_name_servers(), "this machine's DNS servers have changed"),
-            (self.follow_certificates(), "one of its certificates should have been renewed by now"),
+            (self.follow_certificates(), "one of the kubelet's certificates should have been renewed by now"),
         ];
         changes.into_iter().find(|(has_changed, _)| *has_changed).map(|(_, reason)| reason)
     }
@@ -115,7 +115,7 @@ impl<'a> Machine<'a> {
         wanted.is_some_and(|wanted| std::mem::replace(&mut self.addresses, wanted.clone()) != wanted)
     }
 
-    /// Reports addresses that the user has chosen and that have become wrong, because k0s cannot replace the user's choice.
+    /// Reports node addresses that the user has chosen but that are no longer valid. k0s cannot replace the user's choice.
     fn check_named_addresses(&self) {
         let named = self.config.kubelet.named_addresses();
         let families = network::families(self.profile);

@@ -45,7 +45,7 @@ const SECRET: Access = Access::new(0o600);
 /// Pauses between polls of a certificate request.
 const LOOK_AFTER: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Rejections in a row to tolerate. An API server that has just started rejects every token until it has read the tokens.
+/// Number of consecutive rejections to tolerate. An API server that has just started rejects every token until it has read the tokens.
 const REJECTIONS_MAX: u32 = 12;
 /// Timeout for reading the node's Lease. It is short, because a node must start its pods even while its controllers are down.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -87,7 +87,7 @@ impl<'a> NameClaim<'a> {
 
     /// Replaces the machine's key. The old key was also the key of the kubelet's first certificate, and may have leaked with it.
     ///
-    /// After a crash between the two writes, `wait_for_other_holder` records the new key at the next start.
+    /// If k0s crashes between writing the key and writing the Lease, `wait_for_other_holder` records the new key at the next start.
     pub async fn replace_key(&self) -> Result<(), BoxError> {
         let key = KeyPair::generate()?;
         files::ensure(&certificate_dir(self.kubelet_dir).join(KEY), key.serialize_pem().as_bytes(), SECRET)?;
@@ -184,7 +184,7 @@ impl<'a> NameClaim<'a> {
     /// valid after its name was given to another machine.
     pub async fn wait_for_other_holder(&self, problem: &Reporter) {
         let Some(mut lease) = self.lease().await else { return };
-        // Don't wait for an old Lease: a restored cluster still has the Lease of the machine that it was backed up on.
+        // Don't wait if the Lease is old. A restored cluster still has the Lease of the machine on which the backup was made.
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
         let mut may_run = renewed.is_some_and(|renewed| Timestamp::now() < renewed.0 + START_USUALLY_WITHIN);
         while lease.annotations().get(MACHINE).is_some_and(|holder| *holder != self.fingerprint()) {
@@ -204,8 +204,8 @@ impl<'a> NameClaim<'a> {
         }
     }
 
-    /// Waits for [`RENEWED_WITHIN`], then returns the Lease and whether the API answered throughout. If the API did not, a running
-    /// kubelet may have been unable to renew the Lease.
+    /// Waits for [`RENEWED_WITHIN`], then returns the Lease and whether the API answered the whole time. If the API failed to
+    /// answer, a running kubelet may have been unable to renew the Lease.
     async fn watch(&self) -> (Lease, bool) {
         let begun = Instant::now();
         let mut is_unbroken = true;
@@ -218,8 +218,8 @@ impl<'a> NameClaim<'a> {
         }
     }
 
-    /// Writes this machine's fingerprint into the Lease whenever the Lease has no fingerprint. The kubelet creates such a Lease on a
-    /// controller, and on a node that registers again.
+    /// Writes this machine's fingerprint into the Lease whenever the Lease has no fingerprint. The kubelet creates a Lease without
+    /// a fingerprint on a controller, and on a node that registers again.
     pub async fn record(&self) -> Infallible {
         loop {
             let is_recorded = match self.lease().await {

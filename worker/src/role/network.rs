@@ -24,7 +24,7 @@ pub(crate) enum Family {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "pods of this cluster have {family} addresses, but this machine has none: add one, or name the node's addresses with \
+    "pods of this cluster have {family} addresses, but this machine has none: add an {family} address, or specify the node's addresses with \
      --node-ip=ADDRESS[,ADDRESS]"
 )]
 pub struct MissingFamily {
@@ -65,8 +65,8 @@ pub(super) fn node_addresses(profile: &NodeProfile) -> Result<Vec<IpAddr>, Missi
     let address = |family: Family| own_address(family, profile);
     let required = |family: Family| address(family).ok_or(MissingFamily { family: family.name() });
     match families(profile).as_slice() {
-        // Let the kubelet choose only if there are several addresses. It first looks up the host name, which takes minutes if no
-        // DNS server answers.
+        // Let the kubelet choose only if there are several addresses. To choose, the kubelet first looks up the host name, which
+        // takes minutes if no DNS server answers.
         [Family::Ipv4] if Family::Ipv4.default_source().is_some() && has_several_ipv4_addresses() => {
             Ok(Vec::new())
         }
@@ -75,7 +75,8 @@ pub(super) fn node_addresses(profile: &NodeProfile) -> Result<Vec<IpAddr>, Missi
     }
 }
 
-/// Describes what is wrong with the addresses that the user has chosen. An unspecified address only chooses a family.
+/// Describes what is wrong with the addresses that the user has chosen. An unspecified address (`0.0.0.0` or `::`) only selects
+/// an address family.
 pub(super) fn fault_of_named(
     named: &[IpAddr],
     families: &[Family],

@@ -21,8 +21,8 @@ use super::network::Family;
 use crate::host::firewall::nft_tables;
 use crate::status::problems::{Reporter, Severity};
 
-/// Signs that a container's rules are present. Each sign has the container's name, a table, a chain, and a word from one of the
-/// container's rules in that chain. A container writes each rule only in some of its modes.
+/// Signs (typical rules) that show that a container's rules are present. Each sign consists of the container's name, a table, a
+/// chain, and a word from one of the container's rules in that chain. Whether a container writes a rule depends on its mode.
 const SIGNS: [[&str; 4]; 6] = [
     ["kube-proxy", "nat", "PREROUTING", "KUBE-SERVICES"],
     ["kube-proxy", "nat", "POSTROUTING", "KUBE-POSTROUTING"],
@@ -40,7 +40,8 @@ pub(super) struct PacketFilter {
     /// The PATH of the components, which leads to the iptables that they use.
     search_path: OsString,
     families: Vec<Family>,
-    /// The signs that were seen so far, keyed by owner and sandbox id. A new pod may have other settings, so it starts without signs.
+    /// The [`SIGNS`] that were seen so far, keyed by the container that owns the rules and by its sandbox id. A new pod may have
+    /// other settings, so it starts without signs.
     seen: BTreeMap<String, BTreeSet<String>>,
     /// For each owner, the number of consecutive checks at which its rules were missing.
     missed: BTreeMap<String, u32>,
@@ -85,7 +86,7 @@ impl PacketFilter {
             seen.extend(present.iter().cloned());
             if *seen != present && is_due(owner) {
                 tracing::warn!("the packet filter has lost the rules of {owner}: restarting its container");
-                // Forget the signs, because the new container has not written its rules yet when it starts.
+                // Forget the rules seen so far, because the new container has not written its rules yet when it starts.
                 seen.clear();
                 if let Err(error) = runtime.stop_container(container, GRACE).await {
                     tracing::warn!("cannot stop the container of {owner}: {}", error.message());
@@ -113,15 +114,15 @@ impl PacketFilter {
             false => self.reporter.report(
                 Severity::Error,
                 format!(
-                    "the rules for {} were removed, for example by a reload of the firewall",
+                    "the packet filter rules for {} were removed, for example by a reload of the firewall",
                     lost.join(", ")
                 ),
-                "k0s restores the rules; if the problem persists, delete these pods",
+                "k0s restores the rules; if the problem persists, delete the affected pods",
             ),
         }
     }
 
-    /// The signs that are present, by their owner.
+    /// Returns the [`SIGNS`] that are present in the packet filter, keyed by the container that owns the rules.
     async fn signs(&self) -> Result<BTreeMap<&'static str, BTreeSet<String>>, BoxError> {
         let tables = nft_tables().into_iter().filter(|(_, name)| name == "kube-proxy");
         let mut present = BTreeMap::from([(

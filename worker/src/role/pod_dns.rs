@@ -21,7 +21,8 @@ use crate::host::resolver::{Resolver, WILDCARD_REMEDY};
 use crate::status::problems::{Reporter, Severity};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Interval of the queries for search domains that had no wildcard or gave no answer. CoreDNS logs each query that it cannot forward.
+/// Interval at which search domains are queried again if they had no wildcard record or gave no answer. It is long, because CoreDNS
+/// logs each query that it cannot forward.
 const SEARCH_EVERY: Duration = Duration::from_secs(60);
 const PORT: u16 = 53;
 const RECREATE: &str = "recreate the CoreDNS pods: run `k0s kubectl -n kube-system delete pods -l k8s-app=kube-dns` on a controller";
@@ -94,7 +95,7 @@ async fn wildcard(server: SocketAddr, name: &str, domains: &[String]) -> Option<
              such as those of Alpine images, cannot resolve {name} and external names"
         )),
         Answer::Exists(_) => Some(format!(
-            "the search domain {domain} has a wildcard record, so pods get its address for {name} and for external names"
+            "the search domain {domain} has a wildcard record, so pods resolve {name} and external names to the address in that record"
         )),
         Answer::NoSuchName | Answer::Silent => None,
     };

@@ -1,6 +1,6 @@
-//! Keeps kube-router's CNI configuration file in line with the node's pod CIDRs.
+//! Keeps kube-router's CNI configuration file in sync with the node's pod CIDRs.
 //!
-//! A node that joins again gets other ranges. kube-router adds them to its file but keeps the old ranges, which may belong to another
+//! A node that joins again gets new ranges. kube-router adds them to its file but keeps the old ranges, which may belong to another
 //! node by then. Called by `readiness`, which reads the Node object anyway.
 
 use std::fs;
@@ -25,7 +25,7 @@ const MODE: u32 = 0o600;
 const SWEPT_FOR: Duration = Duration::from_secs(150);
 
 pub(super) struct PodRange {
-    /// The removed ranges, and the deadline of the search for pods in them.
+    /// The removed pod ranges, and the time until which k0s looks for pods with addresses in those ranges.
     stale: Option<(Vec<String>, Instant)>,
     reporter: Reporter,
 }

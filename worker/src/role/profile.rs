@@ -27,13 +27,13 @@ use crate::host::paths::Paths;
 use crate::status::problems::{Reporter, Severity};
 
 const NAMESPACE: &str = "kube-system";
-/// Rejections in a row to tolerate. An API server that has just started rejects every token until it has read the tokens.
+/// Number of consecutive rejections to tolerate. An API server that has just started rejects every token until it has read the tokens.
 const REJECTIONS_MAX: u32 = 20;
 const CACHE_MODE: u32 = 0o644;
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 /// Time after which a node reports what it is waiting for.
 const REPORTED_AFTER: Duration = Duration::from_secs(10);
-/// Time for the cluster to answer before a node that has joined earlier uses its last profile.
+/// A node that has joined earlier waits this long for the cluster's answer, and then uses its cached worker profile.
 const CACHE_AFTER: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -133,7 +133,7 @@ impl Image {
     }
 }
 
-/// A profile by its name, and where to look for it.
+/// The name of a worker profile, and the places in which to look for that profile.
 #[derive(Debug, Clone)]
 pub struct Source {
     pub profile: String,
@@ -175,16 +175,18 @@ impl Source {
         let mut rejections = 0;
         let reporter = Reporter::new("node");
         loop {
-            let (failure, remedy) =
-                match Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(&self.name()).await {
-                    Ok(map) => return self.remember(map),
-                    // A missing profile can also give 403, because nodes may read only the profiles that exist.
-                    Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => (
-                        Failure::Refused(status.message),
-                        "check --profile, and that the controllers are not older than this worker",
-                    ),
-                    Err(error) => (Failure::of(&error), Failure::of(&error).remedy()),
-                };
+            let (failure, remedy) = match Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE)
+                .get(&self.name())
+                .await
+            {
+                Ok(map) => return self.remember(map),
+                // A missing profile can also give 403, because nodes may read only the profiles that exist.
+                Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => (
+                    Failure::Refused(status.message),
+                    "check --profile, and check that the controllers do not run an older k0s version than this worker",
+                ),
+                Err(error) => (Failure::of(&error), Failure::of(&error).remedy()),
+            };
             rejections = if failure == Failure::Unauthorized { rejections + 1 } else { 0 };
             if rejections > REJECTIONS_MAX {
                 return Err(ProfileError::Unauthorized {

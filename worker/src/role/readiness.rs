@@ -54,11 +54,12 @@ use sandboxes::Sandboxes;
 
 const LOOK_AT_START_EVERY: Duration = Duration::from_secs(2);
 const LOOK_NOT_READY_EVERY: Duration = Duration::from_secs(10);
-/// At this interval, an expired lease is noticed within a minute. `k0s status` triggers an extra check.
+/// Interval of checking a ready node. It is short enough to notice an expired lease within a minute. `k0s status` triggers an
+/// extra check.
 const LOOK_READY_EVERY: Duration = Duration::from_secs(20);
 /// A round that takes longer than this, including its pause, is reported as overdue.
 const ROUND_WITHIN: Duration = Duration::from_secs(180);
-/// How long the checks of a ready node share one connection. The next client then picks up a renewed certificate.
+/// How long the checks of a ready node share one client and its connection. A new client then picks up a renewed certificate.
 const CLIENT_KEPT_FOR: Duration = Duration::from_secs(600);
 /// If the shared connection is silent for this long, its controller may be gone, and the check makes a new connection.
 const KEPT_CLIENT_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
@@ -142,7 +143,7 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
             }
             Err(reason) => {
                 if !reason.is_usual_at_start {
-                    // After this fault is fixed, the node goes through the usual start states again, so allow time for them.
+                    // After this fault is fixed, the node passes through the usual states of a start again, so allow time for that.
                     start_ends = Instant::now() + START_USUALLY_WITHIN;
                 }
                 reporter.report(Severity::NotReady, format!("not ready: {}", reason.message), reason.remedy);
@@ -284,7 +285,7 @@ impl<'a> Examiner<'a> {
         self.ask_dns(&client, &seen).await
     }
 
-    /// Reads kube-proxy's configuration once for each new pod. The next check repeats a failed attempt.
+    /// Reads kube-proxy's configuration once for each new kube-proxy pod. If that fails, the next check tries again.
     async fn read_kube_proxy(&mut self, client: &Client, pods: &[Value]) {
         let Some(pod) = pods.iter().find(|pod| pod_ports::app(pod) == "kube-proxy") else { return };
         let uid = text(&pod["metadata"]["uid"]);
@@ -323,7 +324,7 @@ impl<'a> Examiner<'a> {
         self.other_pods.show(
             Severity::Error,
             of_pod,
-            "correct the pod; `k0s check` shows whether others start",
+            "correct the pod; `k0s check` shows whether other pods start",
         );
         of_node
     }

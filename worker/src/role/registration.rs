@@ -2,7 +2,7 @@
 //! backup from before the node joined.
 //!
 //! The kubelet registers only when it starts, so this module requests a restart of the kubelet. A Node that an operator has deleted
-//! stays deleted. The store's revision tells the two cases apart: it continues without a gap after a deletion, and jumps after a
+//! stays deleted. The datastore's revision distinguishes the two cases: it continues without a gap after a deletion, and jumps after a
 //! restore or a failover that lost commits. Called by `readiness`, which reads the Node object anyway.
 
 use k8s_openapi::api::core::v1::Node;
@@ -42,7 +42,7 @@ impl Registration {
     }
 
     async fn examine_absence(&mut self, client: &Client, name: &str, seen_at: i64) -> Result<(), BoxError> {
-        // Use a list, because an empty list carries the store's revision and a 404 reply does not.
+        // Use a list request, because an empty list carries the datastore's revision and a 404 reply does not.
         let own = ListParams::default().fields(&format!("metadata.name={name}"));
         let list = Api::<Node>::all(client.clone()).list_metadata(&own).await?;
         if !list.items.is_empty() {

@@ -42,7 +42,7 @@ pub(super) async fn follow(config: &Config, connection: &Connection) -> Infallib
     let failures = Failures::new("watch the settings of registries");
     let mut retry = RETRY;
     loop {
-        // Controllers of `+k0s.100` refuse the watch.
+        // Controllers that run the release `+k0s.100` refuse this watch.
         let watch = async {
             let client = connection.client().await.map_err(|error| failures.log(error)).ok()?;
             let mut secrets = pin!(watch_object(Api::<Secret>::namespaced(client, "kube-system"), SECRET));

@@ -77,7 +77,7 @@ impl ReplacedCas {
         files::ensure(&file(kubelet_dir), &text, Access::new(0o600))
     }
 
-    /// Call this before the worker changes from the CAs `before` to `after`. The first CA in each list is the signing CA.
+    /// Call this before the worker replaces the CAs in `before` with the CAs in `after`. The first CA in each list is the signing CA.
     pub(super) fn note_change(kubelet_dir: &Path, before: &[u8], after: &[u8]) -> Result<(), FileError> {
         let [before, after] = [before, after].map(|pem| parse(pem).into_iter().next().map(|ca| ca.key));
         let Some((before, after)) = before.zip(after).filter(|(before, after)| before != after) else {
@@ -100,7 +100,7 @@ impl ReplacedCas {
         cas.write(kubelet_dir)
     }
 
-    /// Returns the CAs that the cluster has published, except those that were replaced and that the worker no longer trusts.
+    /// Returns the CAs that the cluster has published. A replaced CA is left out, unless the worker still trusts it.
     pub(super) fn filter_published(&self, published: &[u8], trusted: &[u8]) -> Vec<u8> {
         filter(published, trusted, |ca| !self.replaced.contains(&ca.key))
     }

@@ -27,7 +27,7 @@ const MODE: u32 = 0o644;
 pub(super) struct Pods<'a> {
     pub families: &'a [Family],
     pub cluster_dns: Option<IpAddr>,
-    /// Address at which `dns_relay` stands in for the servers on loopback.
+    /// Address at which `dns_relay` accepts queries for the DNS servers on loopback.
     pub relay: Option<IpAddr>,
 }
 
@@ -73,7 +73,7 @@ pub(super) fn for_pods(
     }
 }
 
-/// The first server on loopback in the text of a `resolv.conf`.
+/// Returns the first DNS server with a loopback address in the text of a `resolv.conf`.
 pub(super) fn on_loopback(text: &str) -> Option<IpAddr> {
     text.lines().filter_map(|line| server(line)?.parse().ok()).find(IpAddr::is_loopback)
 }

@@ -1,4 +1,4 @@
-//! Runs an assembled node: claims its name, starts the kubelet, and then runs the loops that keep the node working.
+//! Runs a node that `assembly` has prepared: claims its name, starts the kubelet, and then runs the loops that keep the node working.
 //!
 //! This is the last step of a start. The loops are futures of one task, so they all end when [`Worker::run_with`] is dropped.
 

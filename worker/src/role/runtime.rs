@@ -31,7 +31,7 @@ pub struct RuntimeError(String);
 
 pub(super) struct Runtime {
     pub containerd: Containerd,
-    /// Generation of the configuration that a healthy containerd runs with.
+    /// Generation (hash) of the configuration files that a healthy containerd runs with.
     running: Option<u64>,
     /// The configuration files as they were at the last attempt to apply them.
     tried: Files,
@@ -191,7 +191,7 @@ impl Trial for Restart<'_> {
 }
 
 impl Restart<'_> {
-    /// Has containerd parse its configuration without starting, which catches most mistakes without a restart.
+    /// Runs containerd only to parse its configuration. This catches most mistakes without a restart.
     async fn check(&self) -> Result<(), String> {
         let program = self.containerd.search.find(containerd::NAME).map_err(|error| error.to_string())?;
         let mut command = tokio::process::Command::new(program);

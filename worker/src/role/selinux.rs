@@ -1,5 +1,5 @@
-//! `--selinux`: makes containerd confine containers, and labels the files that k0s keeps at other paths than the policy
-//! container-selinux expects.
+//! `--selinux`: makes containerd confine containers, and sets the SELinux labels of k0s's files. The policy container-selinux
+//! expects these files at other paths.
 
 use std::path::Path;
 use std::{fs, io};

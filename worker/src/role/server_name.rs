@@ -2,8 +2,8 @@
 //! does.
 //!
 //! A worker usually verifies the name 127.0.0.1, which is in every controller's certificate and is not sent as SNI. The DNS name
-//! in the worker's token may be in only one controller's certificate, so that name is used only if the server does not answer
-//! without it. `kubelet.conf` then stores the name.
+//! in the worker's token may be in only one controller's certificate. So the DNS name is used only if the server does not answer
+//! without it. `kubelet.conf` then stores the DNS name.
 
 use std::time::Duration;
 

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Node;
 
-/// Annotation of a Node whose address another node has too. Its value is the description from [`find`].
+/// Annotation of a Node that has the same address as another node. Its value is the description from [`find`].
 pub const ANNOTATION: &str = "k0s.k0sproject.io/shared-address";
 pub const SUBJECT: &str = "node address";
-pub const REMEDY: &str = "start k0s on each of these machines with --node-ip=ADDRESS, using an address that the other machines can reach, \
-     and then run `k0s kubectl -n kube-system delete pods -l 'k8s-app in (kube-router,calico-node)'`; if these are two names of one \
-     machine, delete the old one with `k0s kubectl delete node NAME`";
+pub const REMEDY: &str = "start k0s on each of these machines with --node-ip=ADDRESS, using an address that the other machines can \
+ reach. Then run `k0s kubectl -n kube-system delete pods -l 'k8s-app in (kube-router,calico-node)'`. If the nodes are two names of one \
+ machine, delete the old node with `k0s kubectl delete node NAME`";
 const NAMED_MAX: usize = 5;
 
 /// The internal addresses of a node. Empty if its kubelet has stopped reporting, because the machine may have joined again under

@@ -1,8 +1,8 @@
 //! Reports this node's system images to the cluster, and chooses the pause image.
 //!
-//! Our image builds have other names than upstream's images, and are in no registry. The leading controller uses our builds once all
-//! nodes have reported them (`cluster::images::selection` in crate `controller`). No workload object names the pause image, so each
-//! node chooses that image by itself.
+//! The images that we build have other names than upstream's images, and are in no registry. The leading controller uses our images
+//! once all nodes have reported that they have them (`cluster::images::selection` in crate `controller`). No workload object names the
+//! pause image, so each node chooses that image by itself.
 
 use std::convert::Infallible;
 use std::fs;
@@ -59,14 +59,15 @@ async fn stored(config: &Config) -> Result<Vec<String>, tonic::Status> {
     Ok(images.into_iter().map(|image| image.name).take(REPORTED_MAX).collect())
 }
 
-/// Returns those of our image builds that were named in containerd's configuration at the last start. Starting with the same
-/// images avoids a restart of containerd.
+/// Returns the images built by us that containerd's configuration named at the last start. Starting with the same images avoids a
+/// restart of containerd.
 pub(super) fn configured(config: &Config) -> Vec<String> {
     let text = fs::read_to_string(config.paths.containerd_config()).unwrap_or_default();
     text.split('"').filter(|word| word.starts_with(OWN)).map(str::to_owned).collect()
 }
 
-/// Returns our build of the profile's pause image if `stored` has a suitable build, or else the profile's pause image.
+/// Returns the name of the pause image to use: our own build of the profile's pause image if `stored` has a suitable build, or else
+/// the image that the profile names.
 pub(super) fn pause(profile: Option<&NodeProfile>, config: &Config, stored: &[String]) -> String {
     let of_profile = profile.and_then(|profile| profile.pause_image.as_ref());
     let wanted = of_profile.map_or_else(|| config.pause_image.clone(), |image| image.reference());

@@ -83,8 +83,8 @@ impl Trust<'_> {
             if let Ok(Some(wanted)) =
                 timeout(RECONNECT_EVERY, self.next(followed.as_ref(), &mut retry, &failures)).await
             {
-                // Apply the first state that is read even if it is not this node's turn. A node that was off may need the CAs to become
-                // ready, and gets its turn only after that.
+                // Apply the first state that is read, even if it is not this node's turn in the rotation. A node that was off may need the
+                // new CAs to become ready, and gets its turn only when it is ready.
                 let is_due = wanted.step.is_empty() || wanted.has_turn || followed.is_none();
                 let taken = if is_due {
                     timeout(STEP_WITHIN, self.take(&wanted, &mut of_kubelet)).await
@@ -166,7 +166,7 @@ impl Trust<'_> {
         // A restart also makes the kubelet request new tokens for all its pods.
         if renews || *of_kubelet != access.ca_certificate() {
             let (answer, restarted) = oneshot::channel();
-            let reason = "its certificates or the cluster's CAs have changed";
+            let reason = "the node's certificates or the cluster's CAs have changed";
             self.restarts.send(Restart { reason, answer }).await?;
             restarted.await??;
             *of_kubelet = access.ca_certificate();

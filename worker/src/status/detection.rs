@@ -1,9 +1,9 @@
-//! Records which release first published each problem, so that a better diagnosis never rolls back an upgrade.
+//! Records which release first reported each problem, so that an upgrade is never rolled back only because the new release detects more.
 //!
 //! A trial (the test period of a new release) compares the problems after an upgrade with those before it. If the previous release
 //! could not detect a problem, it is unknown whether the problem is new, so the problem must not count.
 //!
-//! Invariant: a subject that is not listed here is shown everywhere, and never fails a trial. A new problem therefore needs no
+//! Invariant: a problem whose subject is not listed here is shown everywhere, but never fails a trial. A new problem therefore needs no
 //! entry, but it does need a subject of its own. Add the subject here if a later release should be rolled back when it causes
 //! the problem. The lists of a release never change after it is published.
 
@@ -34,7 +34,7 @@ const ERRORS_OF_101: [&str; 14] = [
     "routes",
     "virtual address ",
 ];
-/// The further subjects that `+k0s.101` published, but only while their problem kept the machine from being ready.
+/// Further subjects that `+k0s.101` published. It published them only while their problem kept the machine from being ready.
 const READINESS_OF_101: [&str; 19] = [
     "address",
     "containerd",
@@ -72,7 +72,7 @@ const ERRORS_OF_102: [&str; 11] = [
 
 static IS_ON_TRIAL: AtomicBool = AtomicBool::new(false);
 
-/// Exists while this process is on trial after an upgrade. The previous release rolls back a machine that is not ready. So during
+/// Exists during the trial (the test period after an upgrade). The previous release rolls back a machine that is not ready. So during
 /// the trial, only the problems that release [`FIRST`] knew prevent readiness. The other problems are shown as errors.
 #[derive(Debug)]
 #[must_use = "dropping it ends the trial"]
@@ -91,7 +91,7 @@ impl Drop for OnTrial {
     }
 }
 
-/// The number of the first release that published this problem. `None` if the problem never fails a trial.
+/// The number of the first release that published this problem. `None` if the problem never causes the rollback of an upgrade.
 pub fn first_release(problem: &Problem) -> Option<u32> {
     let is_in = |subjects: &[&str]| {
         subjects.iter().any(|subject| match subject.ends_with(' ') {

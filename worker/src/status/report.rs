@@ -1,10 +1,10 @@
 //! Publishes a machine's problems for `k0s check`, in an annotation of its Node or of its controller's lease.
 //!
 //! Invariant: every problem is published, unless it is about the user's own objects. The annotation changes only when a published
-//! problem changes. Others can write the annotation too, so it is only displayed and compared.
+//! problem changes. Other clients can write the annotation too, so its content is only displayed and compared.
 //!
-//! `+k0s.101` fails the trial of a new release for every problem in the annotation that is not a warning. So a problem that `+k0s.101`
-//! could not detect is written as a warning, with its severity in the field `ActualSeverity`, which that release ignores.
+//! `+k0s.101` rolls back an upgrade if the annotation has a new problem that is not a warning. So a problem that `+k0s.101` could not
+//! detect is written as a warning, with its severity in the field `ActualSeverity`, which that release ignores.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ pub const OF_CERTIFICATES: [&str; 3] = ["CA", "certificates", "kubelet's certifi
 /// Prefixes of the subjects that name the user's own objects: manifests, charts, pods, and the objects of Autopilot.
 const OF_USERS_OBJECTS: [&str; 6] =
     ["stack ", "chart ", "Helm charts", "sandboxes", "Plan autopilot", "UpdateConfig "];
-/// The stacks that k0s generates. Their problems do not count as problems of the user's objects.
+/// The stacks (groups of manifests) that k0s generates. Their problems do not count as problems of the user's objects.
 const OWN_STACKS: [&str; 8] = [
     "api-config",
     "bootstraprbac",
@@ -40,7 +40,7 @@ const OWN_STACKS: [&str; 8] = [
 /// Maximum number of problems in a report. If there are more, a final warning says how many were left out.
 const PROBLEMS_MAX: usize = 8;
 const ACTUAL_SEVERITY: &str = "ActualSeverity";
-/// The field of the annotation that holds [`detection::NEWEST`] of the release that wrote the annotation.
+/// Name of the annotation's field that says which problems its writer can detect. It holds the writer's [`detection::NEWEST`].
 const DETECTS: &str = "detects";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ impl Report {
     /// Builds a report from the machine's own problems, leaving out the problems of the user's stacks, charts and pods.
     pub fn of(mut problems: Vec<Problem>) -> Report {
         problems.retain(is_published);
-        // Put first the problems that can fail an upgrade's trial in every release, so that other problems do not displace them.
+        // Sort first the problems that make every release roll back an upgrade, so that other problems do not displace them.
         problems.sort_by_key(|problem| {
             (is_lowered(problem) || problem.severity == Severity::Warning, problem.severity)
         });
@@ -104,8 +104,8 @@ impl Report {
     }
 }
 
-/// Tells which kinds of problems the writer of this object's report can detect, as the number of the newest release that added
-/// some of them. `None` if the object has no report.
+/// Tells which kinds of problems the writer of this object's report can detect. The result is the number of the newest release
+/// that added such a kind. `None` if the object has no report.
 pub fn detects(object: &Value) -> Option<u32> {
     Some(u32::deserialize(&annotation(object)?[DETECTS]).unwrap_or(detection::FIRST))
 }
@@ -128,7 +128,7 @@ fn is_lowered(problem: &Problem) -> bool {
 }
 
 /// The problems of this process and of its components, the most severe first. The status, the metrics, the reports and the trial
-/// of a new release all read this list.
+/// (the test period after an upgrade) all read this list.
 pub fn all_problems(components: Vec<ComponentStatus>) -> Vec<Problem> {
     let mut problems = problems::current();
     for component in components {

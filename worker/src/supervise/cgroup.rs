@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(2);
 /// A group's name includes this many bytes of the state directory's digest, to keep several nodes on one machine apart.
 const NAME_DIGEST_BYTES: usize = 6;
 
-/// The place where the cgroups of the components are made: below the cgroup of k0s itself.
+/// The directory in which the cgroups of the components are created. It is below the cgroup of k0s itself.
 #[derive(Debug)]
 pub(super) struct Cgroups {
     parent: PathBuf,
@@ -133,7 +133,7 @@ impl Cgroup {
         Ok(true)
     }
 
-    /// Removes the group if it is empty. Otherwise its processes keep running, and the next start uses the group again.
+    /// Removes the group if it is empty. If it is not empty, its processes keep running, and the next start uses the group again.
     pub fn discard(&self) {
         if let Err(error) = self.remove() {
             tracing::debug!(cgroup = %self.dir.display(), %error, "a cgroup is left behind");

@@ -1,4 +1,4 @@
-//! The components of a node in their order: started stage by stage, stopped in reverse.
+//! The components of a node, grouped into stages. The stages are started in order, and stopped in reverse order.
 //!
 //! Invariant: a stage starts only when the previous stage is ready, and stops only when the next stage has stopped. Components
 //! of one stage do not need each other. The caller decides which stages there are, and can change them while they run.
@@ -30,11 +30,12 @@ impl Group {
     /// Starts and stops components until exactly those of `plan` run. Works stage by stage, and waits until each stage is ready.
     ///
     /// A running component is left alone if its new spec starts the same process (see [`ComponentSpec::starts_the_same_process`]).
-    /// A component with another spec is stopped and started again. A component that is no longer planned is stopped.
+    /// A component with another spec is stopped and started again. A component that is missing from `plan` is stopped.
     ///
     /// # Errors
-    /// For the first component that cannot be stopped, cannot be started or does not become ready in its time. The group then
-    /// still owns every running component, for [`Group::stop`] or another plan. The same holds when this future is dropped.
+    /// For the first component that cannot be stopped, cannot be started or does not become ready in time. After an error, or if
+    /// this future is dropped, the group still owns every running component. The caller can then stop them with [`Group::stop`],
+    /// or apply another plan.
     pub async fn apply(&mut self, plan: Vec<Vec<ComponentSpec>>) -> Result<(), StartError> {
         self.stop_unplanned(&plan).await?;
         for (stage, specs) in plan.into_iter().enumerate() {
@@ -81,8 +82,8 @@ impl Group {
             // Each component gets the grace period of its own stop policy.
             let stops = unplanned.map(|supervisor| supervisor.stop_within_grace());
             let stopped = join_all(stops).await;
-            // Remove the supervisors before returning any error, so that the next plan starts all of these components again,
-            // including those that did stop. Starting a component that did not stop tries to end its old process once more.
+            // Remove the supervisors before returning any error, so that the next call of `apply` starts all of these components
+            // again. If a component did not stop, that start first tries once more to end its old process.
             self.stages[stage].retain(is_planned);
             self.publish();
             stopped.into_iter().collect::<Result<Vec<()>, StopError>>()?;

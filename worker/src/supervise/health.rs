@@ -34,8 +34,8 @@ pub struct HealthProbe {
 /// The server certificates that a probe accepts, and the probe's own credentials.
 #[derive(Debug, Clone)]
 pub enum Trust {
-    /// Accept any certificate, and send no credentials. For components on loopback that issue a certificate for themselves at each
-    /// start. A forged answer could only come from this machine, and would only affect the status.
+    /// Accept any certificate, and send no credentials. This is for components on loopback that create a self-signed certificate at
+    /// each start. A forged answer could only come from this machine, and would only affect the status.
     Anyone,
     Files(Credentials),
     /// The component serves plain HTTP on loopback.

@@ -92,7 +92,7 @@ fn find_cgroups(state_dir: &Path) -> Option<Cgroups> {
         Ok(cgroups) => Some(cgroups),
         Err(why) => {
             tracing::info!(
-                "no cgroups for components ({why}): their descendants are found by process group only"
+                "components cannot get their own cgroups ({why}): k0s finds their child processes by process group only"
             );
             None
         }

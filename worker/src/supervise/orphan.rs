@@ -89,8 +89,8 @@ pub(super) async fn reclaim(name: &str, state_file: &StateFile, stop: StopPolicy
 struct Orphan {
     pid: Pid,
     pidfd: PidFd,
-    /// The other processes in the orphan's process group. They are collected while the orphan is alive, because afterwards the group
-    /// id could be reused.
+    /// The other processes in the orphan's process group. They are collected while the orphan is alive, because after its exit the
+    /// group id could be reused.
     group: Vec<PidFd>,
 }
 
@@ -111,7 +111,7 @@ fn find(name: &str, identity: &Identity) -> io::Result<Option<Orphan>> {
             tracing::info!(
                 component = name,
                 pid = identity.pid,
-                "the pid now belongs to another process, which keeps running"
+                "the recorded pid now belongs to another process, which keeps running"
             );
             return Ok(None);
         }
@@ -140,7 +140,7 @@ impl Orphan {
         tracing::warn!(
             component = name,
             pid,
-            "a process of an earlier k0s that was killed is still running; stopping it"
+            "an earlier k0s was killed, and one of its processes is still running; stopping that process"
         );
         self.signal(name, stop.signal);
         if !self.ended_by(Instant::now() + stop.grace).await {

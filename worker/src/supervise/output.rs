@@ -178,7 +178,7 @@ struct Rate {
 #[derive(Debug, PartialEq, Eq)]
 enum Admitted {
     Yes,
-    /// The line is admitted, and this many lines were dropped before it.
+    /// The line may be logged. The value is the number of lines that were dropped before it.
     After(u64),
     No,
 }

@@ -22,8 +22,8 @@ impl PidFd {
     pub fn open(pid: Pid) -> io::Result<Option<PidFd>> {
         let fd = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(fd) => fd,
-            // `INVAL` and `NOENT` mean that the number is in use, but by a thread, or by the session or group of a process that
-            // has ended. Kernels differ in which of the two they report.
+            // `INVAL` and `NOENT` mean that the pid is in use, but not by a process. It belongs to a thread, or to the session or
+            // group of a process that has ended. Kernels differ in which of the two errors they report.
             Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => return Ok(None),
             Err(error) => return Err(error.into()),
         };

@@ -62,7 +62,7 @@ pub(super) fn followers(leader: Pid) -> io::Result<Vec<Pid>> {
     Ok(followers)
 }
 
-/// True for the two errors that reading `/proc` gives if the process exits meanwhile.
+/// True for the two errors that occur if a process exits while its files in `/proc` are being read.
 pub(super) fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(Errno::SRCH.raw_os_error())
 }

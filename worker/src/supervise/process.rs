@@ -1,7 +1,7 @@
-//! One running process and its descendants: waits for it, signals it, ends it.
+//! One running process and its descendants: waits for the process, signals it, and ends it.
 //!
-//! Invariant: the process is reaped only after its descendants were dealt with, so its pid and process group id cannot have been
-//! reused when they are signalled. Dropping a [`Process`] kills the process.
+//! Invariant: the process is reaped only after any signals to its descendants were sent, so its pid and process group id cannot have
+//! been reused at that time. Dropping a [`Process`] kills the process.
 
 use std::io;
 use std::time::Duration;
@@ -139,7 +139,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         if !self.reaped {
             self.kill();
-            // Usually the process has not ended yet. init reaps it when k0s ends.
+            // Usually the killed process has not exited yet. In that case, init reaps it when k0s exits.
             self.reap();
         }
     }

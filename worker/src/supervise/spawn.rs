@@ -46,8 +46,8 @@ pub enum SpawnError {
     #[error("{name}: the interpreter or dynamic loader that {path} asks for does not exist")]
     InterpreterMissing { name: String, path: PathBuf },
     #[error(
-        "{name}: no permission to execute {path}: it must be a file with execute permission, \
-         on a file system without noexec, in directories that its user may enter"
+        "{name}: no permission to execute {path}: it must be a file with execute permission, on a file system without noexec. The \
+         component's user must also be allowed to enter its directories"
     )]
     Permission { name: String, path: PathBuf },
     #[error("{name}: {path} is not a program for this machine ({machine})")]
@@ -214,7 +214,7 @@ fn enter(cgroup: Option<Cgroup>) -> (Option<Cgroup>, Option<File>) {
         Ok(procs) => (Some(cgroup), Some(procs)),
         Err(error) => {
             let cgroup = cgroup.dir().display();
-            tracing::warn!(%cgroup, %error, "cannot create a cgroup: the component gets a process group only");
+            tracing::warn!(%cgroup, %error, "cannot create a cgroup: k0s finds the component's processes by process group only");
             (None, None)
         }
     }
@@ -333,7 +333,7 @@ fn is_inside(cgroup: &Cgroup, pid: Pid) -> bool {
         Ok(true) => true,
         outside => {
             let cgroup = cgroup.dir().display();
-            tracing::warn!(%cgroup, ?outside, "the component could not be moved to its cgroup: it has a process group only");
+            tracing::warn!(%cgroup, ?outside, "the component could not be moved to its cgroup: k0s finds its processes by process group only");
             false
         }
     }

@@ -1,6 +1,6 @@
 //! Description of a component as plain data: what to run, and how to keep it running.
 //!
-//! Made by the plan of a node (`controller::plan`), read by the supervisor, which never changes it.
+//! `controller::plan` creates these descriptions. The supervisor reads them, and never changes them.
 
 use std::fmt;
 use std::future::Future;
@@ -47,8 +47,8 @@ pub struct ComponentSpec {
     pub check_every: Duration,
     pub stop: StopPolicy,
     pub restart: Backoff,
-    /// Generation of the files that the process reads only when it starts, such as a kubeconfig. Applying a plan with another
-    /// generation restarts the component.
+    /// A value that identifies the content of the files that the process reads only when it starts, such as a kubeconfig. Applying
+    /// a spec with another value restarts the component.
     pub files_generation: u64,
 }
 
@@ -149,7 +149,7 @@ impl Default for StopPolicy {
     }
 }
 
-/// Treatment of the processes that a component has started, when its main process ends.
+/// What happens to the processes that a component has started, when the component's main process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Descendants {
     /// The descendants are killed before the component is started again or reported as stopped.

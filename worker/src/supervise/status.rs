@@ -51,7 +51,7 @@ pub struct ComponentStatus {
     pub last_log_lines: Vec<String>,
 }
 
-/// Answers kept for each component, as upstream k0s does.
+/// Number of probe answers that are kept for each component, as in upstream k0s.
 const CHECKS_KEPT_MAX: usize = 3;
 
 /// One answer of a probe.

@@ -53,7 +53,7 @@ pub enum StartError {
     NotReady { name: String, waited: Duration, reason: String, last_log_lines: Vec<String> },
     #[error("{0} was stopped while it was starting")]
     Stopped(String),
-    /// A component that the new plan replaces or removes could not be stopped.
+    /// A component that had to be replaced or removed could not be stopped.
     #[error(transparent)]
     Stop(#[from] StopError),
 }
@@ -376,7 +376,7 @@ impl Task {
         }
     }
 
-    /// Asks a ready component at intervals whether it still is ready, and logs when the answer changes.
+    /// Probes a ready component at intervals, and logs when the result changes.
     async fn check_for_ever(&self) -> Infallible {
         let Readiness::Probe(probe) = &self.spec.readiness else { return std::future::pending().await };
         let mut answers = true;
@@ -452,12 +452,12 @@ impl Task {
             let last = status.reason.take().unwrap_or_default();
             status.state = State::Failed;
             status.reason = Some(format!(
-                "{last}; tried {times} times without becoming ready, and will not be started again"
+                "{last}; the component was started {times} times without becoming ready, and will not be started again"
             ));
         });
         tracing::error!(
             component = self.spec.name,
-            "failed: tried {times} times without becoming ready, and will not be started again"
+            "failed: the component was started {times} times without becoming ready, and will not be started again"
         );
     }
 
@@ -488,7 +488,7 @@ impl Task {
 async fn read_to_the_end(mut pumps: JoinSet<()>) {
     let ends = async { while pumps.join_next().await.is_some() {} };
     if timeout(LAST_OUTPUT_WITHIN, ends).await.is_err() {
-        tracing::debug!("a descendant holds the output of a component open");
+        tracing::debug!("a child process of a component keeps the component's output open");
     }
     pumps.shutdown().await;
 }

@@ -106,7 +106,7 @@ async fn old_plan_starts_everything_again_after_a_failed_stop() {
     let journal = fixture.path("journal");
     let mut group = Group::new(fixture.launcher.clone());
     let old = plan(&[vec!["manager", "scheduler"]], &journal);
-    // Make the supervisor panic. That is the only way to make a stop fail that works on every machine.
+    // Make the supervisor panic, because no other way of making a stop fail works on every machine.
     let mut first = old.clone();
     let was_asked = AtomicBool::new(false);
     first[0][0].readiness = Readiness::probe(move || {

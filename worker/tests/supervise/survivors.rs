@@ -32,8 +32,8 @@ fn play(role: &str) {
     }
 }
 
-/// Gets rid of the parent-death signal. That setting is per thread and is not inherited by new threads, so the test's thread
-/// lacks it. By executing the same program again, this thread becomes the whole process.
+/// Clears the parent-death signal of this process. That setting is per thread and is not inherited by new threads, so the test's
+/// thread lacks it. When this thread executes the same program again, it becomes the process's only thread.
 fn grow_deaf() {
     // Wait for the state file first: during the exec, the process has no executable that the supervisor could record.
     let noted = state_file(Path::new(&env::var(DIR).unwrap()));
@@ -54,7 +54,7 @@ fn deaf_component() {
     child.wait().unwrap();
 }
 
-/// Supervises a component until it is killed, or for longer than any test takes.
+/// Plays k0s: supervises a component until this process is killed, or for longer than any test takes.
 fn k0s(role: &str) {
     let dir = env::var(DIR).unwrap();
     let (spec, cgroups) = match role {
@@ -244,7 +244,8 @@ async fn survivor_that_ignores_the_stop_signal_is_killed() {
     let fixture = Fixture::new();
     let mut spec = sh(COMPONENT, "trap '' TERM; echo up; while :; do sleep 0.1; done");
     spec.stop.grace = Duration::from_millis(100);
-    // Two launchers on one directory play an earlier k0s and the next one. The first still runs, so it sees its component crash.
+    // Two launchers on one directory play an earlier k0s and the next k0s. The first launcher still runs, so it sees its
+    // component crash.
     let first = fixture.start(spec.clone()).await;
     crate::fixture::line_after(&first, "up").await;
     let pid = first.status().pid.unwrap();

@@ -21,8 +21,8 @@ pub enum Engine {
 impl Engine {
     pub const ALL: [Engine; 4] = [Engine::Postgres, Engine::Postgres18, Engine::Mariadb, Engine::Mysql];
 
-    /// Returns the servers for a test of all databases: the newest PostgreSQL and MariaDB, and in `make test-long` also MySQL and
-    /// Debian's PostgreSQL. If a server is missing, the test runs on the others and is counted as not run.
+    /// Returns the servers for a test that covers all databases. These are the newest PostgreSQL and MariaDB. `make test-long` adds
+    /// MySQL and Debian's PostgreSQL. If a server is missing, the test runs on the others, but is reported as not run.
     ///
     /// # Panics
     /// In the same case as [`requirement::is_met`].

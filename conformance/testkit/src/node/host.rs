@@ -16,7 +16,7 @@ pub struct Host {
     pub address: String,
 }
 
-/// Returns true if this machine can have such hosts.
+/// Returns true if isolated hosts can be created on this machine.
 pub fn is_possible(test: &str) -> bool {
     let check = Command::new(script()).arg("--check").output().unwrap();
     let missing = String::from_utf8_lossy(&check.stdout);

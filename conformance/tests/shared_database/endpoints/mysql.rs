@@ -34,7 +34,7 @@ async fn default_users_log_in(database: &Database) {
     let socket = format!("mysql://k:hunter2@unix({}/socket)/d", database.dir().display());
     let tcp = database.endpoint_as("k:hunter2", "d");
     for endpoint in [socket, tcp.clone() + "?tls=preferred", database.endpoint_as("s:hunter2", "d")] {
-        // Empties the cache of logins.
+        // Empty MySQL's authentication cache.
         database.administer("FLUSH PRIVILEGES").unwrap();
         works(database, on(&endpoint)).await;
     }
@@ -44,7 +44,7 @@ async fn default_users_log_in(database: &Database) {
         files.map(|(flag, file)| format!("--{flag}-file={}/{file}", database.dir().display())).to_vec();
     let certified = works(database, Options { kine_flags, ..on(&database.endpoint_as("c", "d")) }).await;
     let plain = works(database, on(&tcp)).await;
-    // After the restart the cache is empty, and only a renewed certificate is accepted.
+    // After the restart, MySQL's authentication cache is empty, and it accepts only the renewed client certificate.
     certify(database, "client", "two");
     database.administer("ALTER USER c REQUIRE SUBJECT '/CN=two'").unwrap();
     restart(database, |_| {});
@@ -105,7 +105,8 @@ async fn mariadb_is_used_with_its_plugins_and_whatever_its_settings_are() {
     settings_change_no_answer(database, "sql_mode = 'ORACLE,EMPTY_STRING_IS_NULL'").await;
 }
 
-/// The test's user has the privilege to write despite `read_only`, but such a write would exist only on a replica.
+/// The test's user has the privilege to write despite `read_only`. But a read-only server may be a replica, and the write would
+/// then exist only on that replica.
 async fn a_read_only_server_is_waited_for(database: &Database) {
     let logins = || database.administer("SHOW GLOBAL STATUS LIKE 'Com_show_variables'").unwrap();
     let count = |line: String| line.split_whitespace().last().unwrap().parse::<u64>().unwrap();

@@ -21,7 +21,7 @@ async fn the_primary_is_found_behind_a_silent_host_a_closed_port_and_a_standby()
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let ports = [silent.local_addr().unwrap().port(), free_port().unwrap(), standby.port(), primary.port()];
     let hosts = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
-    // A process that waited for the silent host would not start within the test's limit.
+    // If the process waited for the host that does not answer, it would not start within the test's time limit.
     let endpoint = format!("postgres://postgres@{hosts}/on_both_hosts?connect_timeout=3600");
     works(primary, on(&endpoint)).await;
     assert_eq!(primary.sql("on_both_hosts", "SELECT COUNT(*) FROM kine_rows").unwrap(), "1");
@@ -107,7 +107,7 @@ async fn certificates_and_logins_are_accepted_as_by_the_go_kine() {
         ("clear:hunter2", "require_auth=scram-sha-256", "require_auth"),
         ("clear:hunter2", "channel_binding=require", "channel_binding"),
         ("plain:hunter2", "sslmode=require", "pg_hba.conf"),
-        ("certified", "sslcert=DIR/client.crt&sslkey=DIR/own.key", "is not the key of"),
+        ("certified", "sslcert=DIR/client.crt&sslkey=DIR/own.key", "does not match the certificate"),
         ("old:hunter2", "no_such_setting=1", "no_such_setting"),
         ("old", "password=ab&hunter2=x", "password"),
         ("old:hunter2", "search_path=missing", "create the schema"),

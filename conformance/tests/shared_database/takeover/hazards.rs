@@ -47,7 +47,7 @@ async fn an_idle_go_kine_with_another_login_is_noticed() {
 
 async fn beside_a_go_kine(engine: Engine) {
     let database = Database::shared(engine);
-    // Neither login may see the sessions of the other.
+    // Use two database users that cannot see each other's sessions.
     let logins = if engine.is_postgres() {
         "CREATE ROLE tables_owner; CREATE DATABASE busy OWNER tables_owner;
          CREATE ROLE theirs LOGIN PASSWORD 'pw' IN ROLE tables_owner; CREATE ROLE ours LOGIN PASSWORD 'pw' IN ROLE tables_owner;
@@ -69,7 +69,7 @@ async fn beside_a_go_kine(engine: Engine) {
     until_async("the Go kine", &answers).await;
 
     let error = refusal(engine, &ours).await;
-    assert!(error.contains("a Go kine uses it"), "{engine:?}: {error}");
+    assert!(error.contains("a Go kine uses this database"), "{engine:?}: {error}");
     until_async("the Go kine to go on", &answers).await;
     drop(go_kine);
     assert_eq!(count(engine, &ours).await, 0);
@@ -142,15 +142,15 @@ async fn write_during_takeover(engine: Engine) {
     assert!(error.contains("its table has changed during the takeover"), "{error}");
     assert_eq!(database.sql("racing", "DROP TRIGGER late; SELECT COUNT(id) FROM kine").unwrap(), "2");
 
-    // Recreate the state after a crash between the renaming of the Go kine's table and the comparison that detects late writes.
+    // Simulate a crash after the Go kine's table was renamed, but before the comparison that detects late writes.
     let crashed =
         "RENAME TABLE kine TO kine_before_takeover; CREATE TABLE kine (reserved INTEGER PRIMARY KEY)";
     database.sql("racing", crashed).unwrap();
     assert_eq!(count(engine, &endpoint).await, 2);
 }
 
-/// The test uses the limit of the binlog cache in place of Group Replication's limit on the size of a transaction, because Group
-/// Replication would take long to start.
+/// Group Replication limits the size of a transaction, but would take long to start. So the test sets a limit on the binlog
+/// cache instead.
 #[tokio::test]
 async fn a_table_larger_than_a_transaction_of_mysql_is_taken_over() {
     if !Engine::Mysql.is_available() {

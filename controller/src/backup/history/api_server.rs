@@ -34,8 +34,8 @@ const READY_WITHIN: Duration = Duration::from_secs(120);
 /// kube-apiserver opens one datastore connection for each version of each resource.
 const CONNECTIONS_MAX: usize = 3_000;
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// The object name under which a value is stored for decoding. The server's own controllers leave this name alone. The reply
-/// still has the object's real name, which is part of the value.
+/// To decode a value, it is stored as an object with this name. The API server's own controllers do not touch this name. The
+/// reply still has the object's real name, which is part of the value.
 const PLACE: &str = "k0s-history";
 /// Maximum number of ports to try. Another process can take a free port before the server binds it.
 const PORTS_TRIED_MAX: usize = 3;
@@ -49,7 +49,7 @@ pub const ACCOUNTS_KEY: &str = "service-account-signing-key-file";
 /// The kind of data in a server's store.
 #[derive(Clone, Copy)]
 pub enum Content<'a> {
-    /// Data of a real cluster. The server must not connect to anything that this data names.
+    /// Data of a real cluster. The server must not connect to any address in this data, such as a webhook.
     Copy(&'a Keyring),
     /// An empty store. The server behaves like that of a real cluster.
     New,
@@ -290,7 +290,7 @@ impl ApiServer {
     }
 }
 
-/// Waits until a request for `path` succeeds. `program` is the process that must make the request succeed. Fails if that process
+/// Waits until a request for `path` succeeds. The request depends on the process `program`, so the wait fails if that process
 /// exits or takes too long.
 pub fn until_served(
     runtime: &Runtime,

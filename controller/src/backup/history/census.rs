@@ -54,7 +54,8 @@ impl Census {
             list.push(lack.to_string());
         }
         self.notes.extend(named.left_to_operator().iter().map(|path| {
-            format!("{} is saved, and a restore prints the command that puts it in place", path.display())
+            format!("{} is in the backup, but a restore does not put this file back. The restore prints a command with which you can do \
+                that", path.display())
         }));
     }
 
@@ -66,7 +67,7 @@ impl Census {
         let read = match read(server, &kind).await {
             Err(_) if kind.has_webhook => {
                 self.notes.push(format!(
-                    "{resource} were only parsed: a drill does not call their conversion webhook"
+                    "{resource} were only parsed as JSON, because a drill (test restore) does not call their conversion webhook"
                 ));
                 let is_json = |value: &[u8]| serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok();
                 Ok(count_where(&server.store.values, &resource, is_json).await?)

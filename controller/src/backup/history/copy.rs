@@ -47,13 +47,13 @@ impl RestoredCopy {
     }
 }
 
-/// The settings of the cluster's API server that decide what it can read.
+/// Returns those arguments of the cluster's API server that affect which objects it can read.
 fn arguments(restore: &Restore<'_>) -> anyhow::Result<Vec<String>> {
     let Some(text) = &restore.configuration else { return Ok(Vec::new()) };
     let overrides =
         Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: restore.directory() };
     let spec = config::LoadedConfig::parse(text, &overrides, &HostAddresses::detect()?)
-        .context("this k0s refuses the restored configuration")?
+        .context("this release of k0s does not accept the configuration in the backup")?
         .config
         .spec;
     let given = |name: &str| spec.api.extra_args.get(name).cloned();

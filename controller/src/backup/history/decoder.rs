@@ -22,7 +22,7 @@ const PROGRAM: &str = "k0s-decode";
 
 pub struct Decoder {
     own: Option<OwnProgram>,
-    /// The kube-apiserver binary. The next field has the servers that were started so far, by their encryption configuration.
+    /// The kube-apiserver binary. The next field maps an encryption configuration to the server that was started with it.
     server: Option<PathBuf>,
     servers: BTreeMap<String, ApiServer>,
 }

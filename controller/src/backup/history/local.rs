@@ -30,15 +30,15 @@ use crate::operation::move_record::PREFIX;
 use crate::os::blocking::blocking;
 pub use query::LocalHistory;
 
-/// This key exists in a cluster that has had the local history since its first start. Such a cluster keeps it by default.
+/// This key exists if the cluster has had the local history since its first start. In such a cluster, the history is on by default.
 const MARK: &str = "/k0s/local-history";
 
 fn directory(paths: &Paths) -> PathBuf {
     paths.database_dir().join("history")
 }
 
-/// True for the keys whose changes are recorded. This includes the keyring, because an old Secret can be decrypted only with the
-/// encryption keys of its time.
+/// True for the datastore keys whose changes are recorded. These include the keyring, because an old Secret can be decrypted
+/// only with the encryption keys that were in use when it was written.
 fn is_kept(key: &[u8]) -> bool {
     key == KEYRING.as_bytes() || Name::of(key).is_some_and(|name| !name.is_noisy())
 }
@@ -71,11 +71,13 @@ pub async fn record(paths: &Paths) -> Infallible {
     recorder::run(&paths.datastore_socket(), directory(paths)).await
 }
 
-/// Deletes a history that is no longer wanted, because nothing else would ever expire the Secrets in it.
+/// Deletes a history that is no longer wanted. Otherwise the old Secrets in it would stay on the disk for ever.
 pub async fn remove(paths: &Paths) {
     let directory = directory(paths);
     blocking(move || match std::fs::remove_dir_all(&directory) {
-        Ok(()) => tracing::info!("deleted the local history, because of spec.history.enabled or spec.backup"),
+        Ok(()) => tracing::info!(
+            "deleted the local history, because it is turned off: see spec.history.enabled and spec.backup"
+        ),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => tracing::warn!("cannot delete the local history in {}: {error}", directory.display()),
     })

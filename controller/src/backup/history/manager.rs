@@ -1,6 +1,6 @@
-//! Finds the program that has written a stored object, in the object's `managedFields`. Pure.
+//! Reads an object's `managedFields` to find out which program has written the object. Pure.
 //!
-//! It reads Kubernetes' protobuf and JSON encodings only as far as needed, so it needs no API server and no key.
+//! It parses Kubernetes' protobuf and JSON encodings only as far as needed, so it needs no API server and no key.
 
 use bytes::Bytes;
 use jiff::Timestamp;

@@ -96,7 +96,7 @@ pub fn clean(object: &mut Value) {
     }
 }
 
-/// Finds the fields that are in the pod template of the live workload but not in the old object. Sets them to null in the old
+/// Finds the fields that were added to a workload's pod template since the old version. Sets these fields to null in the old
 /// object, so that `kubectl apply` removes them.
 pub fn cancel_added(object: &mut Value, live: &Value) {
     for pointer in ["/spec/template/spec", "/spec/jobTemplate/spec/template/spec"] {
@@ -119,8 +119,8 @@ fn cancel(old: &mut Value, live: &Value) {
     }
 }
 
-/// Replaces the values of a Secret with a placeholder, which says whether the value differs from that in `earlier`. Returns false
-/// if the object is not a Secret.
+/// Replaces each value of a Secret with a placeholder. The placeholder says whether the value differs from the value in `earlier`.
+/// Returns false if the object is not a Secret.
 pub fn hide_values(object: &mut Value, earlier: &Value) -> bool {
     if object["apiVersion"] != "v1" || object["kind"] != "Secret" {
         return false;

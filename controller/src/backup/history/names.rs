@@ -3,7 +3,7 @@
 use std::fmt;
 
 pub const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
-/// Key prefixes that differ from the name of their resource, as pairs of stored and real name.
+/// Resources whose key prefix differs from their name. Each pair has the name in the key, and the resource's real name.
 const RENAMED: [(&str, &str); 5] = [
     ("services/specs/", "services/"),
     ("services/endpoints/", "endpoints/"),
@@ -14,7 +14,7 @@ const RENAMED: [(&str, &str); 5] = [
 const NO_OBJECTS: [&str; 3] = ["masterleases", "peerserverleases", "ranges"];
 /// Resources that change all the time. They are selected only if the user names their kind.
 const NOISY: [&str; 2] = ["events", "leases"];
-/// API groups whose name is not part of their resources' keys.
+/// API groups whose name does not appear in the datastore keys of their objects.
 const BUILT_IN_GROUPS: [&str; 4] = ["apps", "autoscaling", "batch", "policy"];
 const SHORT_NAMES: &str = "cj=cronjobs cm=configmaps crd=customresourcedefinitions crds=customresourcedefinitions \
     csr=certificatesigningrequests deploy=deployments ds=daemonsets ep=endpoints ev=events hpa=horizontalpodautoscalers \

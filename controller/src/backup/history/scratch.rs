@@ -74,8 +74,8 @@ pub fn directory() -> anyhow::Result<Scratch> {
     })
 }
 
-/// From now on, a signal neither removes the directories nor ends the process. The caller must handle signals, and drop each
-/// [`Scratch`].
+/// From now on, a Unix signal such as SIGINT neither removes the directories nor ends the process. The caller must handle the
+/// signals, and drop each [`Scratch`].
 pub fn leave_signals_to_caller() {
     CALLER_HAS_SIGNALS.store(true, Ordering::SeqCst);
 }

@@ -23,7 +23,7 @@ pub struct Served {
 
 #[derive(Clone)]
 pub struct Kind {
-    /// The resource in its preferred version. For a custom resource, that is the storage version if it is served.
+    /// The resource in its preferred version. A custom resource prefers its storage version, if that version is served.
     pub resource: ApiResource,
     /// The served versions of a custom resource. Each maps to true if that version has a status subresource.
     versions: Option<BTreeMap<String, bool>>,
@@ -91,7 +91,7 @@ impl Served {
             .chain([&*services.group])
             .collect();
         let mut all = BTreeMap::new();
-        // Events exist in two API groups, and are stored as objects of the group that comes first in the alphabet.
+        // Events exist in two API groups. They are stored in the format of the group whose name comes first in the alphabet.
         for group in
             Discovery::new(self.client.clone()).filter(&groups).run_aggregated().await?.groups_alphabetical()
         {
@@ -141,7 +141,8 @@ impl Kind {
         }
         if self.has_webhook {
             return Err(format!(
-                "{api_version} is no longer served, and only the conversion webhook can convert the object: serve that version again"
+                "{api_version} is no longer served, and only the conversion webhook can convert the object. Enable that version in the \
+                 CustomResourceDefinition again"
             ));
         }
         object["apiVersion"] = self.resource.api_version.clone().into();

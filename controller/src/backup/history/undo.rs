@@ -1,8 +1,8 @@
 //! Puts objects of an earlier state back into the running cluster. Blocks.
 //!
 //! ```text
-//! plan: the selected objects, and the missing ones that they need or had ─► compare with the cluster
-//! run:  create or replace in the order of dependencies ─► repeat the refused ones ─► link to their owners
+//! plan: the selected objects, and the missing objects that they need or contained ─► compare with the cluster
+//! run:  create or replace in the order of dependencies ─► retry the refused objects ─► link objects to their owners
 //! ```
 //! Invariant: nothing is deleted, and an object that the API server refuses does not hold up the other objects.
 
@@ -22,8 +22,8 @@ use super::served::Served;
 use super::{Decoder, State, manifest};
 
 const NAMESPACES: &str = "namespaces";
-/// The longest time without progress while waiting for a deletion to finish, a CustomResourceDefinition to be
-/// served, or a webhook to start.
+/// Time limit without progress when the undo waits. It waits for deletions to finish, for CustomResourceDefinitions to be
+/// served, and for webhooks to start.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 

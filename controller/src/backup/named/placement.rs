@@ -1,7 +1,8 @@
-//! Restores the files that an archive's configuration refers to. At the next start, it makes the components' system users their owners.
+//! Restores the files that an archive's configuration refers to. At the next start, each file is given to the system user of the
+//! component that reads it.
 //!
 //! Invariant: an archive is untrusted, so a file is created only at a path that does not exist yet, and only below `/etc/k0s` or
-//! the data directory. In every other case its copy goes to `<data>/db/restored-files`, and the operator decides.
+//! the data directory. In every other case the file goes to `<data>/db/restored-files`, and the operator decides what to do.
 
 use std::fmt;
 use std::fs;
@@ -72,7 +73,10 @@ impl fmt::Display for Outcome {
                 path = quoted(path)
             ),
             Outcome::Lacking(lack) => {
-                write!(f, "{lack}; make sure that this machine has it before you start k0s")
+                write!(
+                    f,
+                    "{lack}. Before you start k0s, make sure that the missing file or keys are available on this machine"
+                )
             }
         }
     }
@@ -85,7 +89,7 @@ fn quoted(path: &Path) -> String {
 }
 
 impl NamedFiles {
-    /// Returns the saved files that a restore does not put in place, even in the same data directory. The operator must do that.
+    /// Returns the saved files that the operator must put in place. A restore does not do that, even into the same data directory.
     pub fn left_to_operator(&self) -> Vec<PathBuf> {
         let saved = self.files.iter().filter(|file| matches!(file.state, FileState::Read(_)));
         let paths = saved.map(|file| self.data_dir.join(&file.reference.path));

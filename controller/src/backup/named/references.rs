@@ -1,4 +1,4 @@
-//! Finds the names of files in `k0s.yaml`, in a controller's flags, and in the files that those refer to. Pure.
+//! Finds the file names in `k0s.yaml` and in a controller's flags. It also finds the file names inside these files. Pure.
 //!
 //! An argument is recognised by its name, not by whether its value is a file on this machine, because a restore must know which
 //! files an archive lacks.
@@ -25,7 +25,7 @@ const SECTIONS: [(&str, NeededBy); 5] = [
 /// Flags of k0s whose value is a list of arguments.
 const FLAGS: [(&str, NeededBy); 2] =
     [("kube-controller-manager-extra-args", NeededBy::ApiServer), ("kubelet-extra-args", NeededBy::K0s)];
-/// Suffixes of the arguments that name a file which a component reads. [`NO_INPUT`] lists the exceptions.
+/// If an argument's name has one of these suffixes, its value is a file that the component reads. [`NO_INPUT`] lists the exceptions.
 const ENDINGS: [&str; 8] = [
     "file",
     "config",
@@ -44,8 +44,8 @@ const FIELDS: [(&str, &[&str]); 3] = [
     ("registries", &["caFile", "loginFile"]),
 ];
 const IN_DATA_SOURCE: [&str; 5] = ["passfile", "password_file", "sslcert", "sslkey", "sslrootcert"];
-/// Keys in a component's configuration file whose value is a path relative to that file. The values of the keys in
-/// [`IN_WORKING_DIRECTORY`] are relative to the component's working directory instead.
+/// In a component's configuration file, these keys have paths that are relative to that file. The keys in
+/// [`IN_WORKING_DIRECTORY`] have paths that are relative to the component's working directory instead.
 const BESIDE_FILE: [&str; 4] = ["certificate-authority", "client-certificate", "client-key", "tokenFile"];
 const IN_WORKING_DIRECTORY: [&str; 8] =
     ["caBundle", "caFile", "certFile", "clientCert", "clientKey", "keyFile", "kubeConfigFile", "kubeconfig"];

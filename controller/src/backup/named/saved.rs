@@ -1,8 +1,8 @@
-//! How an archive stores the files that the configuration refers to: in a directory with `index.json`, and with a copy of each
-//! file that is not elsewhere in the archive.
+//! How an archive stores the files that the configuration refers to. One directory has `index.json`, and a copy of each file
+//! that is not elsewhere in the archive.
 //!
-//! The index only says where a copy comes from. The archive's configuration decides which files are needed, so an entry that the
-//! configuration does not name is never used. `docs/internals/formats/backup-target.md` has the format.
+//! `index.json` only says where a copy comes from. The archive's configuration decides which files are needed, so an entry that
+//! the configuration does not name is never used. `docs/internals/formats/backup-target.md` has the format.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::{Content, FileState, NamedFile, NamedFiles, in_saved_directory, read, read_in_directory};
 use crate::backup::origin::Origin;
 
-/// The directory's name in a full archive, and (next constant) in an archive that has only newer files. The names differ, because
-/// `+k0s.101` unpacks both archives into one place and refuses a name that occurs twice.
+/// The directory's name in a full archive. The next constant is its name in an archive without the datastore. The names differ,
+/// because `+k0s.101` unpacks both archives into one place and refuses a name that occurs twice.
 pub const IN_ARCHIVE: &str = "named-files";
 pub const IN_FILES: &str = "newer-named-files";
 const INDEX: &str = "index.json";
@@ -66,8 +66,8 @@ impl NamedFiles {
         directory
     }
 
-    /// Finds the named files in an unpacked archive, and reads nothing outside of it. An archive without an index is assumed to
-    /// come from `data_dir`. Blocks.
+    /// Finds the files that the configuration refers to in an unpacked archive, and reads nothing outside of the archive. If the
+    /// archive has no `index.json`, `data_dir` is assumed to be its original data directory. Blocks.
     pub(in crate::backup) fn in_archive(
         unpacked: &Path,
         configuration: &[u8],

@@ -1,7 +1,8 @@
 //! Removes the leases and the ControlNodes of the controllers that a restored cluster no longer has.
 //!
-//! After a restore there is one controller, whose name may differ from all in the backup. The objects of the other controllers
-//! would hold up every Plan, move and rotation. A controller that joins again recreates its lease and its ControlNode.
+//! After a restore there is one controller, whose name may differ from all names in the backup. The objects of the other
+//! controllers would block every upgrade Plan, datastore move and key rotation. A controller that joins again recreates its lease
+//! and its ControlNode.
 
 use std::io;
 
@@ -30,8 +31,8 @@ pub struct Departed {
 }
 
 impl Departed {
-    /// Finds the objects of the other controllers. It skips objects that were written at `first_revision` or later. They can exist
-    /// because `+k0s.100` may have run since the restore, and it ignores the note file that a restore leaves.
+    /// Finds the objects of the other controllers, except for objects that were written at `first_revision` or later. Such newer
+    /// objects exist if the release `+k0s.100` has run since the restore, because that release skips this clean-up.
     pub async fn find(datastore: &Client, own: &Own, first_revision: i64) -> io::Result<Departed> {
         let mut departed =
             Departed { keys: OF_PARTS.map(|name| format!("{LEASES}{name}")).into(), nodes: Vec::new() };

@@ -1,7 +1,7 @@
-//! Ends the upgrades and moves that were running before a restore or a failover took the store back to an earlier state.
+//! Ends the upgrades and datastore moves that were running before a restore or a failover reverted the datastore.
 //!
-//! This module writes directly to the datastore, because a machine would act on these records as soon as an API server shows
-//! them. A record that cannot be read there, because the user's own configuration encrypts it, is deleted.
+//! This module writes directly to the datastore, because a machine would act on the records of these operations as soon as an
+//! API server shows them. If the user's own encryption configuration makes a record unreadable here, the record is deleted.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -46,14 +46,14 @@ struct ConfigMap {
 impl Cause {
     fn reason(self) -> &'static str {
         match self {
-            Cause::Restore => "the cluster was restored while it ran",
-            Cause::LostCommits => "the datastore lost commits while it ran",
+            Cause::Restore => "the cluster was restored from a backup that was taken during this operation",
+            Cause::LostCommits => "the datastore lost committed writes during this operation",
         }
     }
 
     fn precedes(self, plan: &KeyValue, first_revision: i64) -> bool {
         match self {
-            // `+k0s.100` may have run since the restore, because it ignores the note file that a restore leaves.
+            // The Plan may be newer than the restore: the release `+k0s.100` may have run since then, and it skips this clean-up.
             Cause::Restore => plan.mod_revision >= first_revision,
             // Use the revision of the creation, because the leading controller keeps updating an old Plan until the
             // loss of commits is noticed.
@@ -84,8 +84,8 @@ pub async fn end_upgrade(
     Ok(())
 }
 
-/// Ends a move to another storage that was running when the backup was taken. The move's copy of the data, and the other
-/// controllers that took part, belong to the cluster from before the restore.
+/// Ends a move to another storage that was running when the backup was taken. The move cannot continue, because the restored
+/// cluster has neither the copied data nor the other controllers that took part.
 pub async fn end_move(datastore: &Client, first_revision: i64) -> io::Result<()> {
     let stored = datastore.get(moves::KEY).await?;
     let Some(stored) = stored.filter(|stored| stored.mod_revision < first_revision) else { return Ok(()) };
@@ -102,7 +102,9 @@ pub async fn end_move(datastore: &Client, first_revision: i64) -> io::Result<()>
 async fn rewrite(datastore: &Client, key: &str, stored: &KeyValue, new: Option<Vec<u8>>) -> io::Result<()> {
     let Some(new) = new else { return datastore.delete(key).await };
     let is_written = datastore.replace(key, stored.mod_revision, new).await?;
-    is_written.then_some(()).ok_or_else(|| io::Error::other(format!("{key} was changed at the same moment")))
+    is_written
+        .then_some(())
+        .ok_or_else(|| io::Error::other(format!("another writer changed {key} at the same moment")))
 }
 
 fn ended_rollout(stored: &[u8], cause: Cause, departed: &[String]) -> Option<Vec<u8>> {

@@ -90,7 +90,7 @@ impl Bucket {
             }
             builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
         }
-        // If it gets no keys, the `object_store` library asks the metadata service for credentials.
+        // Without explicit credentials, the `object_store` library would ask the cloud's metadata service for them.
         if !s3.use_metadata_service {
             let keys = credentials::read(&s3.credentials_file)?;
             let all = [&keys.key_id, &keys.secret_key].into_iter().chain(&keys.token);
@@ -149,7 +149,7 @@ impl Bucket {
         self.upload(|store| within(content.len(), store.put(&path, content.clone().into()))).await.map(drop)
     }
 
-    /// Uploads with or without checksums, in the same way as the last upload. If the server rejects the request as invalid, the
+    /// Uploads with checksums if the last upload used them, and otherwise without. If the server rejects the request as invalid, the
     /// upload is retried in the other way.
     async fn upload<'a, T, F: Future<Output = io::Result<T>>>(
         &'a self,

@@ -19,8 +19,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 /// Retries requests after errors that may be temporary.
 pub struct Retries {
     within: Duration,
-    /// True once the server has answered a request. Until then, a failed connection is not retried, because it more
-    /// likely means a wrong address.
+    /// True once the server has answered a request. Until then, a failed connection is not retried, because the likely cause is a
+    /// wrong address.
     has_answered: AtomicBool,
 }
 

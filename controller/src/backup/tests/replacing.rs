@@ -34,7 +34,7 @@ async fn stopped_cluster(datastore: impl FnOnce(&Machine) -> Datastore) -> (Mach
     (machine, datastore)
 }
 
-/// Returns the archive with a raft peer certificate for this machine added. A controller would issue that certificate, but these
+/// Returns the archive, extended by a raft peer certificate for this machine. A controller would issue that certificate, but these
 /// tests start only the datastore.
 fn archive() -> Vec<u8> {
     changed(|files| {
@@ -194,7 +194,7 @@ fn a_refusal_leaves_the_cluster_as_it_is() {
     fs::write(machine.paths.pki("ca.former"), &files()["pki/ca.crt"]).unwrap();
     is_refused(ARCHIVE, Some(&Datastore::ExternalEtcd(ExternalCluster::default())), "external etcd");
 
-    // Moving `pki` away is the remedy if the archive is from another cluster.
+    // If the archive is from another cluster, moving `pki` away lets the restore proceed.
     fs::rename(machine.paths.pki_dir(), machine.paths.data_dir.join("pki.old")).unwrap();
     try_replace(ARCHIVE, &machine.paths, None).unwrap();
 }

@@ -126,7 +126,7 @@ fn verify(reader: &Reader, mut catalog: Catalog, age: &AgeFlag) -> anyhow::Resul
     catalog.clusters.retain(|_, lineage| lineage.archives().next().is_some());
     ensure!(!catalog.clusters.is_empty(), "the backup target has no scheduled archive");
     let mut faults: Vec<String> =
-        catalog.foreign.iter().map(|file| format!("{}: it is not a file of k0s", file.name)).collect();
+        catalog.foreign.iter().map(|file| format!("{}: it is not a k0s backup file", file.name)).collect();
     let mut archives = 0;
     let mut changes = 0;
     let mut ends = String::new();
@@ -168,7 +168,8 @@ fn has_key(reader: &Reader, file: &Stored) -> bool {
     !file.is_encrypted() || !reader.identities.is_empty()
 }
 
-/// Reads each file of a series of backups, and removes the faulty files from `series`. Fails if the target cannot be read.
+/// Reads each file of a series (one run of backups), and drops the faulty files from the lists in `series`. Fails if the backup
+/// target cannot be read.
 fn keep_sound(reader: &Reader, series: &mut Series, faults: &mut Vec<String>) -> anyhow::Result<()> {
     let mut unusable = BTreeSet::new();
     let mut judge = |file: &Stored, outcome: io::Result<()>| {
@@ -206,7 +207,7 @@ fn gaps(lineage: &Lineage) -> BTreeSet<String> {
         let next = chain.after_gap?;
         let end = chain.end();
         Some(format!(
-            "the series {} lacks the revisions {} to {}; before them, {}",
+            "the series {} (one run of continuous backups) lacks the revisions {} to {}; before this gap, {}",
             next.series,
             end.1 + 1,
             next.first - 1,

@@ -22,7 +22,7 @@ use crate::datastore::client::Client;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 const SAVED_WITHIN: Duration = Duration::from_secs(3600);
-/// The command fails once an error has lasted this long, which gives the controller time to retry.
+/// The command fails once an error has lasted this long. The delay gives the controller time to retry.
 const FAILS_AFTER: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Subcommand)]
@@ -58,7 +58,7 @@ impl Order {
                 if pin { Pin { archive, flags: TargetFlags::default() }.set(true, located) } else { Ok(()) }
             }
             Order::Adopt => print(&format!(
-                "the target is this cluster's, and has the new archive {}\n",
+                "the backup target now belongs to this cluster, and has the new archive {}\n",
                 save(located, true)?
             )),
             Order::Pin(pin) => pin.set(true, located),
@@ -94,7 +94,7 @@ fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
     let target = configured(located)?;
     let archive = runtime()?.block_on(async {
         let datastore = Client::of(&located.paths.datastore_socket())?;
-        // The write of the request below gets this revision, or a later one.
+        // The request that is written below gets this revision, or a later one.
         let revision = datastore.revision().await? + 1;
         BackupRecord::update(&datastore, |record| {
             record.wanted_revision = record.wanted_revision.max(revision);

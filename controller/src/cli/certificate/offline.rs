@@ -71,8 +71,8 @@ pub fn renew(located: &Located, config: Option<PathBuf>) -> anyhow::Result<()> {
     }
     ensure!(
         restricted.is_empty(),
-        "k0s cannot renew {}, because another CA has signed it or it has name constraints: have it issued again with the same key and \
-         name, replace the file on each controller, and restart k0s",
+        "k0s cannot renew {}, because another CA has signed it or it has name constraints. Have the certificate issued again with \
+         the same key and name. Then replace the file on each controller, and restart k0s",
         restricted.join(" and ")
     );
     Ok(())
@@ -88,7 +88,7 @@ pub fn accept(located: &Located, token_file: PathBuf) -> anyhow::Result<()> {
     );
     ReplacedCas::accept(&located.kubelet_dir(), token.ca_certificate.as_bytes())?;
     print(&format!(
-        "This worker may now trust the CA of the token for {}. Restart k0s with that token.\n",
+        "This worker may now trust the token's CA when it connects to {}. Restart k0s with that token.\n",
         token.server
     ))
 }

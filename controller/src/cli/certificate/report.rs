@@ -80,22 +80,22 @@ impl Report {
             (
                 Kind::Controllers,
                 controllers,
-                "Controllers without the new keys. Start them, or delete the Lease in kube-node-lease of one that is gone",
+                "Controllers without the new keys. Start them. If a controller is gone, delete its Lease in kube-node-lease",
             ),
             (
                 Kind::Nodes,
                 nodes,
-                "Nodes without the new keys. Start or upgrade them; after the drop of the CA they need a new token",
+                "Nodes without the new keys. Start or upgrade them now, or they will need a new token once the old CA is dropped",
             ),
             (
                 Kind::Pods,
                 pods,
-                "Older pods. Their files are renewed; replace those whose programs read the token or the CA only once",
+                "Older pods. Their token and CA files are renewed. Replace the pods that read these files only once",
             ),
             (
                 Kind::Tokens,
                 token_secrets,
-                "Token Secrets of the old key. Make them again, and hand out the new tokens",
+                "Token Secrets of the old key. Create them again, and hand out the new tokens",
             ),
             (Kind::Backup, &archive, "No archive has the new keys yet. Wait until k0s has written one to"),
         ];

@@ -1,4 +1,5 @@
-//! Lets `k0s check` wait for a controller that is still starting. Until then, the probes would only report the unfinished start.
+//! Lets `k0s check` wait for a controller that is still starting. Without the wait, the probes would only report that the start
+//! is unfinished.
 //!
 //! Invariant: the wait has a time limit, and it ends early if a problem has lasted longer than it would in a normal start. The
 //! check runs afterwards in any case, and reports what is wrong.
@@ -21,7 +22,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
 const FAILURE_LASTS_MAX: Duration = Duration::from_secs(20);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Waits for at most `limit` until the k0s that was located has finished its start.
+/// Waits until the k0s that `located` describes has finished starting, but for at most `limit`.
 pub async fn wait(located: &Located, limit: Duration) {
     let begun = Instant::now();
     let finished = async {

@@ -22,7 +22,7 @@ use crate::upgrade::artifacts::examine::FOR_RESTART;
 pub struct Restart(Status);
 
 impl Restart {
-    /// Returns `None` unless an upgrade has called this command and the running k0s answers.
+    /// Returns the command line of the restart. Returns `None` unless an upgrade has called this command and the running k0s answers.
     pub fn requested(given: &PathFlags) -> anyhow::Result<Option<Restart>> {
         if std::env::var_os(FOR_RESTART).is_none() {
             return Ok(None);

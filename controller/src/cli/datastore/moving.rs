@@ -53,8 +53,8 @@ impl Move {
     pub(super) async fn run(self, controller: &Controller, located: &Located) -> anyhow::Result<()> {
         let Controller { paths, spec, board } = controller;
         let seen = board.read().await.context(
-            "cannot read the state of the move: check that the datastore is running (`k0s status`) and, if it is an etcd with \
-             authentication, that k0s has the role root",
+            "cannot read the state of the move: check that the datastore is running (`k0s status`). If it is an etcd with \
+             authentication, also check that k0s has the role root",
         )?;
         let Some(kind) = &self.to else {
             eprintln!("the old datastore stays in use: {}", begin::cancel(board, &seen).await?);
@@ -164,7 +164,7 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
                     record.to,
                     late.join(", ")
                 );
-                ("switched to the new store; retiring the old store".to_owned(), 0, 0)
+                ("switched to the new datastore; retiring the old datastore".to_owned(), 0, 0)
             }
             _ => seen.reports.get(&record.leader).and_then(|leader| leader.progress.clone()).unwrap_or((
                 "checking all controllers".to_owned(),

@@ -50,7 +50,7 @@ impl Rollback {
                  2. Start k0s on this controller.\n\
                  3. On each other controller and witness, run `k0s restore --rejoin`, and start it with a new join token.\n\
                  4. If the cluster has scheduled backups, run `k0s backup adopt`. Those backups may contain the lost writes.\n\
-                 The store that the cluster used after the move is kept until you run `k0s datastore prune`.\n",
+                 The datastore that the cluster used after the move is kept until you run `k0s datastore prune`.\n",
                 last_write(&rollback),
                 rollback.first_revision,
                 rollback.storage.settings()
@@ -61,9 +61,9 @@ impl Rollback {
 
 fn last_write(rollback: &moves::Rollback) -> String {
     let time = rollback.last_second.and_then(|second| Timestamp::from_second(second).ok());
-    let time = time
-        .map_or("the switch of the move, whose time +k0s.101 has not recorded".to_owned(), |time| {
-            time.to_string()
-        });
+    let time = time.map_or(
+        "when the move switched datastores; release +k0s.101 did not record the time".to_owned(),
+        |time| time.to_string(),
+    );
     format!("revision {} ({time})", rollback.last_revision)
 }

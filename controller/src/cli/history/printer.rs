@@ -48,7 +48,7 @@ impl Printer {
             }
             fit(name, &mut object);
             if !self.shows_secrets && manifest::hide_values(&mut object, &Value::Null) {
-                // Print the Secret as a comment, because applying the placeholders would destroy its values.
+                // Print the Secret as a comment. Its values are replaced by placeholders, and applying those would destroy the real values.
                 tracing::warn!(
                     "{name} is printed only as a comment: add --show-secrets to print it with its values"
                 );

@@ -34,7 +34,7 @@ pub enum Role {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Running,
-    /// k0s answers on its status socket, and waits for something before it is ready.
+    /// k0s answers on its status socket, but is not ready yet because it waits for something.
     Starting,
     /// k0s has locked its directories, but has no status socket or no keys yet.
     Preparing,

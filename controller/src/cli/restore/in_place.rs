@@ -42,8 +42,8 @@ impl Controller {
         }
         ensure!(
             !UpgradeRecord::is_on_trial(&paths),
-            "an upgrade is on trial, and the next start would continue it on the restored data: cancel the upgrade with \
-             `k0s upgrade --rollback`, and repeat this command"
+            "an upgrade is on trial (its new release is still being tested), and k0s would continue that upgrade on the restored \
+             data: cancel the upgrade with `k0s upgrade --rollback`, and repeat this command"
         );
         Ok(Controller { paths, of_service })
     }
@@ -84,15 +84,15 @@ impl Controller {
         let outcomes = backup::replace(restore, configured, &crate::cli::runtime()?)?;
         self.name_kept_data()?;
         eprintln!(
-            "if the cluster has other controllers, run `k0s restore --rejoin` on each before it starts; otherwise they continue with the \
-             old data"
+            "if the cluster has other controllers, run `k0s restore --rejoin` on each of them before you start k0s there. Otherwise \
+             they continue with the old data"
         );
         if let Some(UpgradeRecord { state: UpgradeState::Installed, from, .. }) =
             UpgradeRecord::read(&self.paths)?
             && release.as_ref() == Some(&from)
         {
             eprintln!(
-                "the backup is from before the last upgrade: to run {from} again, run `k0s upgrade --rollback` before the start"
+                "the backup is from before the last upgrade: to run {from} again, run `k0s upgrade --rollback` before you start k0s"
             );
         }
         Ok(outcomes)
@@ -122,8 +122,8 @@ impl Controller {
         }
         if !kept.is_empty() {
             eprintln!(
-                "k0s deletes the replaced data when this controller is ready again, so copy it before the start if you may need \
-                 it. Release +k0s.101 keeps it until you run `k0s datastore prune`"
+                "k0s deletes the replaced data when this controller is ready again. If you may need that data, copy it before you \
+                 start k0s. Release +k0s.101 keeps the data until you run `k0s datastore prune`"
             );
         }
         Ok(())

@@ -24,8 +24,8 @@ pub struct BackupSource<'f> {
 }
 
 impl BackupSource<'_> {
-    /// Prepares the restore, and also returns the name of the archive. `choices` are used to find the configuration that has the
-    /// bucket's settings.
+    /// Prepares the restore, and also returns the name of the archive. The directories in `choices` are used to find the
+    /// configuration that has the bucket's settings.
     pub fn prepare<'a>(
         &self,
         destination: Destination<'a>,

@@ -11,7 +11,7 @@ use crate::cli::screen::{Page, Row, Screen, Tone};
 /// With fewer columns than this, the table leaves out PID and UPTIME.
 const ALL_COLUMNS_FROM: usize = 64;
 
-/// Returns a page with the verdict, the problems, and then the `facts`, one on each line. `role` names this machine's role.
+/// Returns a page with the overall state, the problems, and then the `facts`, one on each line. `role` names this machine's role.
 pub fn node(status: &Status, role: &str, facts: &str, screen: Screen) -> Page {
     let mut page = Page::new(screen);
     if let Some(is_ready) = status.ready {

@@ -83,7 +83,7 @@ impl Upgrade {
         // Without Autopilot there are no ControlNodes.
         let own = (Role::Controller, own.map_or("this controller".to_owned(), |(name, _)| name.clone()));
         fleet.0.entry(own.clone()).or_default().standing.runs = release::K0S.to_owned();
-        // This command drains no node. A dry run still checks the drains, because it is used to prepare for a Plan.
+        // This command drains no node. A dry run still checks whether the nodes can be drained, because users run it to prepare for a Plan.
         let drained: Vec<_> = fleet
             .0
             .values()

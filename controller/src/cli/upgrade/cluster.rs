@@ -70,8 +70,8 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     bail!("the rollback continues in the background, but is still waiting for {left}: see `k0s status` there")
 }
 
-/// Marks the running Plan as failed. A leader that runs `+k0s.100` does not read the rollout's record, and would otherwise
-/// continue the Plan.
+/// Marks the running Autopilot Plan as failed. A leader that runs `+k0s.100` does not read the stored record of the upgrade, so it
+/// would not notice the rollback and would continue the Plan.
 async fn stop_plan(client: &Client, rollout: &Rollout) -> kube::Result<()> {
     let plans = resource::Plan::api(client);
     let Some(object) = plans.get_opt(resource::NAME).await? else { return Ok(()) };

@@ -12,8 +12,8 @@ use crate::kubernetes::resources::plan::{NAME as PLAN_NAME, Plan};
 /// Upstream's name of the stack.
 pub const STACK: &str = "bootstraprbac";
 
-/// Returns true while a Plan runs that may upgrade workers of upstream k0s. Their Autopilot agents need a role from
-/// upstream's version of this stack, and applying our version would prune that role.
+/// Returns true while an Autopilot Plan that may upgrade workers of upstream k0s is running. Their Autopilot agents need a role
+/// from upstream's version of this stack, and applying our version would delete that role.
 pub async fn serves_upstreams_plan(client: &Client) -> kube::Result<bool> {
     if Api::<ClusterRoleBinding>::all(client.clone()).get_opt("system:nodes:autopilot").await?.is_none() {
         return Ok(false);

@@ -26,7 +26,7 @@ pub type Choices = BTreeMap<String, String>;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Decision {
     pub choices: Choices,
-    /// The first reason why a node cannot run an image, or runs the wrong version.
+    /// The first problem that was found: a node lacks an image, or the cluster runs the wrong version of an image.
     pub problem: Option<String>,
 }
 

@@ -32,8 +32,8 @@ mv /etc/cni/net.d/.tmp-kuberouter-cfg $file
 /// otherwise fail, and the kubelet would retry them only after ten seconds or more.
 ///
 /// The line prepends a duplicate key with a number that is too large for a float, so the container runtime rejects the file.
-/// kube-router takes the last value of a duplicate key, and so drops that number when it adds the ranges. Only the
-/// kube-router release that our tests run is known to do that.
+/// kube-router takes the last value of a duplicate key, and so drops that number when it adds the ranges. This behaviour is
+/// known only for the kube-router release that our tests run.
 const HOLD_BACK: &str =
     r#"  case $text in *subnet*) ;; \{*host-local*) text='{"plugins": 1e999,'${text#?} ;; esac"#;
 
@@ -82,8 +82,8 @@ fn cluster_role(router: &KubeRouter) -> Value {
         json!({"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": read}),
         json!({"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": read}),
     ];
-    // Grant access to Leases only if kube-router runs its load balancer: every node runs with this account, and Leases decide
-    // leadership and who owns a node name. The whole section is searched because a patch may also add the flag.
+    // Grant access to Leases only if kube-router runs its load balancer. Every node runs kube-router with this account, and Leases
+    // decide who leads and who owns a node name. Search all of kube-router's settings for the flag, because a patch may also add it.
     if format!("{router:?}").contains("run-loadbalancer") {
         rules.push(json!({"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["get", "create", "update"]}));
         rules.push(json!({"apiGroups": [""], "resources": ["services/status"], "verbs": ["update"]}));

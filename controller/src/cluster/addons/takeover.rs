@@ -19,7 +19,7 @@ use crate::cluster::objects::LAST_APPLIED;
 use crate::config::Patch;
 use crate::kubernetes::reconcile::api;
 
-/// Annotation of a workload that has kept upstream's pod template. It holds the digest of our equivalent template.
+/// Annotation of a workload that has kept upstream's pod template. It holds the digest of the template that k0s would have used.
 const STANDS_FOR: &str = "k0s.k0sproject.io/template-digest";
 /// ConfigMaps that are kept together with their stack's pod template: kube-proxy exits when its file changes, and
 /// kube-router reads its file only at startup.

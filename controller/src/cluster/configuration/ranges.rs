@@ -19,7 +19,8 @@ use crate::config::{Cidr, K0sConfig, Provider};
 use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, named};
 use crate::plan::joined;
 
-/// The use of a service range with more host bits than this is not watched. It has room for more services than Kubernetes supports.
+/// k0s does not watch how full a service range is if it has more host bits than this. Such a range has room for more services
+/// than Kubernetes supports.
 const WATCHED_HOST_BITS_MAX: u8 = 16;
 /// If the user passes one of these kube-controller-manager arguments, the user is responsible for the nodes' pod ranges.
 const POD_RANGE_ARGUMENTS: [&str; 2] = ["allocate-node-cidrs", "cluster-cidr"];

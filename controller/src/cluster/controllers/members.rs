@@ -42,7 +42,7 @@ pub struct Facts {
     now: String,
 }
 
-/// The action to take on an EtcdMember object. The object that accompanies it already has the desired status.
+/// The action to take on an EtcdMember object. Each action is paired with an object that already has the desired status.
 #[derive(Debug)]
 pub enum Change {
     /// Associates the object with a member. The object is created if it has no resource version.
@@ -69,7 +69,8 @@ impl Part for EtcdMembers {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        // List the objects first. A member that joins in between has no object yet, so it is not mistaken for one that has left.
+        // List the objects before the members. A member that joins between the two requests has no object in the list, so it is not
+        // mistaken for a member that has left.
         let objects = self.objects.list(&ListParams::default()).await.describe("cannot update them")?.items;
         let group = self.members.list().await.map_err(|error| Failure::Transient(with_causes(&error)));
         Ok(Facts { objects, group: group.describe("cannot update them")?, now: now() })

@@ -35,8 +35,8 @@ impl MetricsService {
         let metadata = json!({"name": NAME, "labels": objects::common_labels("metrics")});
         let ports = json!([{"name": "https", "port": self.cx.settings.metrics_port, "protocol": "TCP"}]);
         let services = self.cx.within::<Service>(SYSTEM);
-        // Merge first: server-side apply would keep an old port with another number. A selector would make Kubernetes write
-        // the Endpoints, too.
+        // Send a merge patch first, because server-side apply would keep an old port with another number. The patch also removes any
+        // selector, with which Kubernetes would write the Endpoints too.
         api::optional(
             api::merge(&services, NAME, json!({"spec": {"ports": ports, "selector": null}})).await,
         )?;

@@ -26,15 +26,15 @@ use crate::operation::upgrade_record::UpgradeRecord;
 use crate::virtual_address::SEVERAL_HOLDERS;
 
 const SUBJECT: &str = "lease of this controller";
-/// Renewal interval while a new release is on trial. It is short because other operations wait until the lease shows that the
-/// trial has ended.
+/// Renewal interval while a new release is being tested (on trial). It is short because other operations wait until the lease
+/// shows that the trial has ended.
 const TRIAL_RENEWED_EVERY: Duration = Duration::from_secs(1);
 
 pub struct Controllers {
     cx: Context,
     leases: Api<Lease>,
     others: Memory<BTreeMap<String, Sighting>>,
-    /// The other leases that claim a virtual IP of this controller, each with its resource version when the claim was first seen.
+    /// The other leases that claim a virtual IP of this controller. Each has the resource version at which its claim was first seen.
     rivals: Memory<BTreeMap<String, Option<String>>>,
 }
 
@@ -70,7 +70,7 @@ impl Controllers {
         Controllers { cx, leases, others: Memory::default(), rivals: Memory::default() }
     }
 
-    /// Finds another controller that holds one of our virtual IPs. A lease counts only once it is renewed with that address,
+    /// Finds another controller that holds one of our virtual IPs. Its lease counts only after a renewal that still names the address,
     /// because the previous holder may have lost the address or crashed since it wrote the lease.
     fn rival(&self, all: &[Lease]) -> Option<(String, String)> {
         let own = self.cx.activity.holders.own();
@@ -190,7 +190,7 @@ impl Part for Controllers {
             decision.problem(
                 subject,
                 format!(
-                    "{other} holds it, too: the two controllers do not receive each other's VRRP packets"
+                    "{other} also holds this address: the two controllers do not receive each other's VRRP packets"
                 ),
             );
         }

@@ -12,7 +12,8 @@ use crate::kubernetes::resources::chart::{Chart, Condition};
 pub const RETRY: &str = "helm.k0sproject.io/retry";
 /// Limit of failed attempts. Only attempts that have changed the cluster count: a failure to fetch the chart is retried forever.
 const FAILURES_MAX: u32 = 10;
-/// How long a failing chart blocks charts of a higher order. It is limited because the failing chart may depend on them.
+/// How long a failing chart blocks the charts with a higher `order`. The time is limited, because the failing chart may depend on
+/// those charts.
 const HOLDS_UP_FOR: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Clone)]
@@ -26,7 +27,7 @@ pub struct Attempts {
     pub is_slow: bool,
 }
 
-/// Returns a string that changes with every change that might fix a failing chart.
+/// Returns a string that gets a new value whenever the chart is edited in a way that might fix a failure.
 pub fn edition(chart: &Chart) -> String {
     format!(
         "{:?}",

@@ -27,8 +27,8 @@ use crate::kubernetes::resources::chart::{self as resource, Chart, ConfigFrom, N
 pub const ANNOTATION: &str = "helm.k0sproject.io/charts";
 /// Prefix of the names of the Chart objects.
 pub const PREFIX: &str = "k0s-addon-chart-";
-/// Annotation that marks an object whose chart has been in a configuration. An object from upstream k0s gets it only when this
-/// k0s finds the chart in a configuration, so a `k0s.yaml` that never had the chart does not cause the object's deletion.
+/// Annotation that marks a Chart object whose chart is, or once was, in a `k0s.yaml`. An object from upstream k0s is marked only
+/// when this k0s finds its chart in a `k0s.yaml`. A file that never had the chart therefore does not cause the object's deletion.
 pub const DECLARED: &str = "helm.k0sproject.io/declared";
 /// A lease of upstream k0s does not list its controller's charts. For this long after a renewal of the lease, any chart is assumed
 /// to be in that controller's `k0s.yaml`.
@@ -39,8 +39,8 @@ pub type OtherFiles = BTreeMap<String, Option<String>>;
 
 /// A chart of the configuration, with the versions of its Chart object and its Secret.
 ///
-/// A declaration is written when it differs from the result of the last write. Comparing the object with `spec` would not work,
-/// because upstream's CRD adds defaults and drops unknown fields.
+/// k0s writes the object and the Secret when this value differs from the value that the last write returned. Comparing the object
+/// with `spec` would not work, because upstream's CRD adds defaults and drops unknown fields.
 #[derive(Clone, PartialEq)]
 pub struct Declaration {
     pub name: String,

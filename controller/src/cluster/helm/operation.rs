@@ -61,14 +61,15 @@ impl Operation {
         match &self.rival {
             _ if chart.is_deleted() => remove(self, client, program).await,
             Some(rival) => Err(Failure::Lasting(format!(
-                "the chart {rival} has this release already: remove one of the two charts, or choose another releaseName"
+                "the chart {rival} already uses this release name: remove one of the two charts, or choose another releaseName"
             ))),
             None if chart.is_as_upstream_left_it() => mark(client, chart, &chart.digest()).await,
             None => deploy(self, client, program, note).await,
         }
     }
 
-    /// Returns the operation's time limit. It covers two repairs, the change itself, its rollback, and the read-only commands.
+    /// Returns the operation's time limit. It allows for two repairs of the release, the change itself, its rollback, and the
+    /// read-only Helm commands.
     pub fn within(&self) -> Duration {
         change_within(timeout(&self.chart).unwrap_or(DEFAULT_TIMEOUT)).saturating_mul(5)
     }

@@ -11,7 +11,7 @@ use super::program::{COMMAND_WITHIN, Home, Program};
 use super::stored::Stored;
 use crate::kubernetes::reconcile::{Failure, api};
 
-/// Description of the Helm revision that applies new settings to the objects of a failed installation.
+/// Description of a Helm revision. That revision applies new settings to the objects that a failed installation has left.
 const ADJUSTED: &str = "k0s has prepared another attempt at the installation";
 /// Helm applies its timeout to each of these steps: hooks before, resources, hooks after.
 const TIMED_STEPS: u32 = 3;

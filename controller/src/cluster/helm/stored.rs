@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::reconcile::{Describe, Failure, api};
 
-/// Kinds that an upgrade may delete. They hold no data, and may cause conflicts if they stay when the values no longer ask for them.
+/// Kinds that an upgrade may delete. Their objects hold no data, and may cause conflicts if they remain after the chart has
+/// stopped rendering them.
 const REMOVABLE: [&str; 12] = [
     "APIService",
     "CronJob",
@@ -52,7 +53,7 @@ impl Stored<'_> {
         self.change(revision, |release| release["info"]["status"] = "failed".into()).await
     }
 
-    /// Keeps an upgrade to the manifest `next` from deleting data, such as a volume that the chart renders only on install.
+    /// Prevents the upgrade to the manifest `next` from deleting data, such as a volume that the chart renders only on install.
     pub async fn spare_data(&self, revision: u64, next: &str) -> Result<(), Failure> {
         self.change(revision, |release| {
             release["manifest"] =

@@ -1,7 +1,7 @@
 //! Makes the nodes pull an add-on's new image, and keeps the add-on on its old image until every node has the new one.
 //!
 //! A node has an image if it reports the image, or if it has created a container from it. The second test works with any
-//! runtime, registry and k0s release on the node. It uses a pod with that image, whose command does not exist.
+//! runtime, registry and k0s release on the node. For that test, k0s creates a pod with the image and a command that does not exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

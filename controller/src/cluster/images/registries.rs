@@ -112,7 +112,7 @@ impl Registries {
         }
         if !login_file.is_empty() {
             let missing = format!(
-                "loginFile: {login_file} has neither one line USER:PASSWORD nor a login for {host} in `auths`"
+                "loginFile: {login_file} must contain either one line USER:PASSWORD, or a login for {host} in `auths`"
             );
             access.authorization =
                 Some(authorization(&read(login_file).await.describe("loginFile")?, host).ok_or(missing)?);
@@ -129,7 +129,10 @@ impl Registries {
             let found = field(".dockerconfigjson")
                 .and_then(|text| authorization(&text, host))
                 .or_else(|| Some(login::basic(&field("username")?, &field("password")?)));
-            access.authorization = Some(found.ok_or(format!("loginSecret: {login_secret} has neither username and password nor a login for {host} in .dockerconfigjson"))?);
+            access.authorization = Some(found.ok_or(format!(
+                "loginSecret: {login_secret} must contain either the keys username and \
+                password, or a login for {host} in .dockerconfigjson"
+            ))?);
         }
         Ok(access)
     }
@@ -207,7 +210,7 @@ impl Part for Registries {
                 hosts_file::files(registry, &registries).or_else(|| published.as_ref()?.get(name).cloned());
             wanted.extend(files.map(|files| (name.to_owned(), files)));
         }
-        // A registry that keeps its previous files also keeps the CAs that they name.
+        // If a registry keeps its previous files, also keep the CAs that those files name.
         let accesses = registries.iter().filter_map(|(_, access)| access.as_ref().ok());
         let mut cas = published.as_ref().and_then(|all| all.get(CAS)).cloned().unwrap_or_default();
         cas.extend(accesses.map(|access| hosts_file::ca_file(&access.ca)));
@@ -305,7 +308,7 @@ mod tests {
             ("{host: ..}", "[0].host"),
             ("{host: a}, {host: a}", "[1].host"),
             ("{host: a, mirrors: ['https://u:hush@m']}", "[0].mirrors[0]"),
-            ("{host: a, ca: /etc/ca.crt}", "caFile takes a path"),
+            ("{host: a, ca: /etc/ca.crt}", "to give a path, use caFile"),
             ("{host: '*', loginSecret: s}", "only mirrors"),
         ] {
             let error = with_causes(

@@ -35,7 +35,8 @@ const SUBJECT: &str = "system images";
 const IMAGES_MAX: usize = 64;
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const PULL_AGAIN_AFTER: Duration = Duration::from_secs(600);
-/// Limit of concurrent pulls. It is below a part's limit of concurrent steps, to leave room for the step that publishes the choice.
+/// Limit of concurrent pulls. It is lower than the number of steps that a reconciler may run at once, which leaves room for the
+/// step that publishes the chosen images.
 const PULLS_IN_FLIGHT_MAX: usize = 16;
 /// How long to wait for a cluster's first nodes to report their images. Nodes of earlier releases and of upstream k0s never report
 /// their images.
@@ -205,7 +206,7 @@ impl Part for ImageNames {
         let image_choice::Decision { choices, problem } = facts.choice();
         if let Some(message) = problem {
             let remedy = format!(
-                "give every node this release of k0s and the same image bundle, or delete nodes that are gone; if all nodes reach \
+                "give every node this release of k0s and the same image bundle, or delete nodes that are gone. If all nodes can reach \
                  the registry, run `k0s kubectl -n kube-system delete configmap {RECORD}`"
             );
             decision.problem(Subject::warning(SUBJECT).remedy(remedy), message);
@@ -215,8 +216,8 @@ impl Part for ImageNames {
         let is_provisional = facts.nodes.is_empty() || facts.awaits_reports;
         decision.again_after = facts.has_trials.then_some(2 * LOOK_AGAIN_AFTER);
         let held = facts.hold(&choices, decision);
-        // If this controller runs pods, publish no provisional choice. Its own node registers in a moment, and the system pods
-        // start sooner if no provisional choice must be replaced.
+        // If this controller runs pods, do not publish a provisional choice of images. Its own node registers in a moment, and the
+        // system pods start sooner if they need not be replaced after the final choice.
         let publish =
             (!(is_provisional && facts.runs_pods)).then_some(Chosen { nodes, choices, is_provisional, held });
         decision.step(Subject::warning(SUBJECT), Step::Choose { record, publish });

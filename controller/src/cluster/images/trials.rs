@@ -1,8 +1,8 @@
 //! Rolls an add-on back to its previous image if the new image keeps crashing, and no upgrade is in progress to notice the crashes.
 //!
 //! This happens when the k0s binary was replaced by hand, or when the last node gets the image long after a Plan. The period in
-//! which a new image is watched is its *trial*. The verdict is kept only in the leader's memory, so the next leader tries the
-//! image once more.
+//! which a new image is watched is its *trial*. Only the leader's memory records that an image has failed, so the next leader tries
+//! the image once more.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,8 +51,8 @@ impl Trials {
         !self.open.is_empty()
     }
 
-    /// Updates the trials from the state of `pods`. `due` lists the pending changes as `(new, old)` images. While an upgrade is
-    /// being judged (`is_judged`), no image is rolled back, because the upgrade must see the failure.
+    /// Judges the new images by the state of `pods`. `due` lists the pending changes as `(new, old)` images.
+    /// While an upgrade is checking the cluster's health (`is_judged`), no image is rolled back, because the upgrade must see the failure.
     pub fn follow(&mut self, due: Vec<(String, String)>, pods: &[&Use], is_judged: bool) {
         let any = |image: &String, is: fn(&Use) -> bool| {
             pods.iter().any(|pod| pod.images.contains(image) && is(pod))

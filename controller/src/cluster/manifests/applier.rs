@@ -52,7 +52,7 @@ pub struct Pruned {
     pub errors: Vec<String>,
     /// Stacks that must be applied again, to take over objects from the pruned stack.
     pub heirs: BTreeSet<String>,
-    /// Version of the ledger when the pruning began.
+    /// Version of the ledger (the applier's list of each stack's objects) when the pruning began.
     pub version: u64,
 }
 
@@ -148,7 +148,7 @@ impl Applier {
     async fn apply_object(&self, stack: &str, kind: &Kind, manifest: &Manifest) -> Result<Written, String> {
         let mut id = Id::of(manifest);
         id.namespace = id.namespace.filter(|_| kind.is_namespaced);
-        // Add the object to the ledger first, because a request that fails may still have created the object.
+        // Record the object in the ledger (the list of each stack's objects) first, because a failed request may still have created it.
         self.ledger().suspect(&id, stack, &kind.resource);
         let api = self.api(&kind.resource, &id);
         let written = match is_only_extended(stack, &id) {
@@ -169,7 +169,11 @@ impl Applier {
             let established = await_condition(definitions, &id.name, conditions::is_crd_established());
             timeout(ESTABLISHED_WITHIN, established)
                 .await
-                .map_err(|_| format!("is not established after {ESTABLISHED_WITHIN:?}"))?
+                .map_err(|_| {
+                    format!(
+                        "the CRD is not established (served by the API server) after {ESTABLISHED_WITHIN:?}"
+                    )
+                })?
                 .map_err(|error| error.to_string())?;
         }
         Ok(written)

@@ -11,9 +11,9 @@ use super::applier::Applier;
 
 pub struct Backlog {
     pub applier: Applier,
-    /// The stacks by name. Receivers are also notified after a change of the applier's ledger.
+    /// The stacks by name. Receivers are also notified when the applier's ledger (its list of each stack's objects) changes.
     pub stacks: watch::Sender<BTreeMap<String, Stack>>,
-    /// True once the workloads are listed in the ledger. They show which of k0s's own stacks are installed.
+    /// True once the cluster's workloads are listed in the applier's ledger. The workloads show which of k0s's own stacks are installed.
     pub has_workloads: watch::Sender<bool>,
     /// True once the objects of all kinds are listed in the ledger.
     pub has_inventory: watch::Sender<bool>,
@@ -23,7 +23,7 @@ pub struct Backlog {
 
 #[derive(Debug, Clone)]
 pub struct Stack {
-    /// Sequence number of this declaration among the declarations of all stacks. It determines the order of applying.
+    /// A number that increases each time that any stack is declared (added or changed). Stacks are applied in the order of these numbers.
     pub number: u64,
     pub edition: Edition,
     /// True if the stack must be applied again, to take over an object from another stack.
@@ -31,7 +31,7 @@ pub struct Stack {
     /// The content to apply, or `None` once it has been applied.
     pub content: Option<Arc<Content>>,
     pub has_failed: bool,
-    /// Version of the ledger at the last pruning.
+    /// Version of the applier's ledger (its list of each stack's objects) when this stack was last pruned.
     pub pruned: Option<u64>,
 }
 
@@ -69,7 +69,7 @@ impl Backlog {
         }
     }
 
-    /// Declares stacks that have changed together, in one step, so that an object which moves between them is not deleted.
+    /// Adds or updates several stacks in one step, so that an object which moves from one of them to another is not deleted.
     pub fn declare(&self, changed: Vec<(String, Edition, Content)>) {
         self.stacks.send_modify(|stacks| {
             let mut ledger = self.applier.ledger();

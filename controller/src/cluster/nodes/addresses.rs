@@ -26,7 +26,7 @@ struct Addressed {
 
 pub struct Facts {
     nodes: BTreeMap<String, Addressed>,
-    /// The node on this machine, which reports its annotation itself.
+    /// The node on this machine. It is not reported here, because it reports the problem from its annotation itself.
     own: Option<String>,
 }
 

@@ -156,7 +156,7 @@ impl Part for Approvals {
 }
 
 fn not_approved(request: &CertificateSigningRequest) -> String {
-    format!("did not approve it for {}", requester(&request.spec))
+    format!("did not approve the certificate request of {}", requester(&request.spec))
 }
 
 pub fn is_decided(request: &CertificateSigningRequest) -> bool {

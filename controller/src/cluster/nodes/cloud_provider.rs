@@ -29,7 +29,7 @@ pub struct Facts {
     period: Option<Duration>,
 }
 
-/// The name of a node, and a patch for that node. The patch causes a watch event, which starts a round for the node's next step.
+/// The name of a node, and a patch for that node. The patch causes a watch event, so the reconciler runs again and takes the next step.
 #[derive(Debug)]
 pub enum Step {
     SetAddresses(String, Value),

@@ -37,8 +37,8 @@ const RETRY_EVERY: Duration = Duration::from_secs(5);
 const DENY_AFTER: Duration = Duration::from_secs(300);
 /// Limit of requests that wait for their name to become free. Further requests are denied at once.
 const WAITING_MAX: usize = 100;
-/// Limit of new requests that are examined in one round. A round has time to answer only about this many requests, and the next
-/// round would have to examine the others again.
+/// Limit of new requests that are examined in one round of the reconciler. A round has time to answer only about this many
+/// requests, and the next round would have to examine the rest again.
 const NEW_MAX: usize = 16;
 
 pub struct NodeNames {
@@ -132,7 +132,7 @@ impl NodeNames {
                     Some(_) => leases.replace(&name, &PostParams::default(), &lease).await?,
                     None => leases.create(&PostParams::default(), &lease).await?,
                 };
-                ("Approved", format!("the name {name} is this machine's"))
+                ("Approved", format!("the name {name} belongs to this machine"))
             }
         };
         approvals::answer(&self.cx, request, (verdict, "K0sNodeNames"), &message).await?;

@@ -18,8 +18,8 @@ use crate::kubernetes::reconcile::{Cache, Decision, Failure, Memory, Part, Subje
 
 const ASK_EVERY: Duration = Duration::from_secs(15);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// If the cluster has at most this many nodes, all are probed in every round. The same holds for at most this many failing nodes.
-/// Otherwise each node is probed at the longer interval.
+/// If the cluster has at most this many nodes, all are probed in every round. So are the failing nodes, if there are at most this
+/// many of them. Otherwise each node is probed at the longer interval.
 const FEW: usize = 16;
 const ASK_ONE_OF_MANY_EVERY: Duration = Duration::from_secs(60);
 const IN_FLIGHT_MAX: usize = 64;
@@ -158,7 +158,7 @@ fn due(nodes: &mut BTreeMap<String, Seen>, now: Instant) -> Vec<(&String, &mut S
     };
     let mut due = Vec::from_iter(nodes.iter_mut().filter(|(_, seen)| is_due(seen)));
     due.sort_by_key(|(_, seen)| (seen.failures != 1, seen.asked));
-    // Limit the nodes of one round, to spread the requests over the minute.
+    // Limit the number of nodes in one round, to spread the requests over a minute.
     due.truncate(FEW.max(count / 3));
     due
 }

@@ -24,7 +24,7 @@ pub struct Inventory {
 
 fn subject() -> Subject {
     Subject::warning("stacks")
-        .remedy("until the listing works, k0s does not delete such objects after their manifests are removed")
+        .remedy("until k0s can list these objects, it does not delete them when their manifests are removed")
 }
 
 fn is_workload(kind: &ApiResource) -> bool {

@@ -77,7 +77,7 @@ impl Sources {
         let directory = self.cx.settings.paths.manifests_dir();
         let found = blocking(move || manifests::read(&directory))
             .await
-            // The directory may reappear without the user's stacks, which must not count as their removal.
+            // The manifests directory may reappear without the user's stacks. That must not count as a removal of those stacks.
             .inspect_err(|_| self.cx.backlog.mark_away())
             .map_err(|error| format!("{error}: {}", error.source))?;
         let mut ignored = self.ignored.get();
@@ -196,7 +196,7 @@ impl Part for Sources {
         stacks.retain(|(name, source)| {
             let has_changed =
                 declared.get(name).is_none_or(|stack| stack.inherits || stack.edition != source.edition());
-            // An unreadable stack is not applied, but declaring it shows the reason.
+            // An unreadable stack is not applied. Pass it on anyway, so that the status shows why it is unreadable.
             let is_unreadable = matches!(source, Source::Files(files) if files.is_unreadable());
             has_changed && (is_unreadable || !outdated.iter().any(|file| file.stack == name))
         });
@@ -211,7 +211,7 @@ impl Part for Sources {
     async fn act(&self, step: &Step) -> Result<(), Failure> {
         match step {
             Step::Write(files) => {
-                // Writing recreates the directory without the user's stacks, which must not count as their removal.
+                // Writing recreates the manifests directory without the user's stacks. That must not count as a removal of those stacks.
                 if !self.cx.settings.paths.manifests_dir().exists() {
                     self.cx.backlog.mark_away();
                 }

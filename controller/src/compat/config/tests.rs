@@ -1,4 +1,5 @@
-//! Tests that a program written for an earlier release can read a file into the frozen types, change them, and hand them back.
+//! Tests that a program written for an earlier release can read a file into the released (frozen) types, change them, and pass them
+//! back to this library.
 
 use std::time::Instant;
 
@@ -13,7 +14,7 @@ use crate::os::accounts::Accounts;
 use crate::plan::Facts;
 use crate::plan::log_levels::LogLevels;
 
-/// A `spec` with the fields that the frozen types lack, and with non-default values in the frozen fields of `spec.backup`.
+/// A `spec` with the fields that the released (frozen) types lack, and with non-default values in the released fields of `spec.backup`.
 fn spec() -> Value {
     json!({
         "hardening": "cis",

@@ -31,7 +31,7 @@ impl KeyringStore {
             if self.regain_keys(&mut keyring, revision, server).await? {
                 if self.replace(revision, &keyring).await? {
                     tracing::warn!(
-                        "the datastore had lost keys of Secrets, and has recovered them from this controller's file"
+                        "the datastore had lost encryption keys of Secrets, and has recovered them from this controller's file"
                     );
                 }
             } else if revision == 0 {
@@ -57,7 +57,7 @@ impl KeyringStore {
             // A new cluster takes no keys from the file, because the cluster may have been given the `pki` of an old cluster.
             return Ok(!self.is_new_cluster().await? && keyring.catch_up_with(&own));
         }
-        // The keyring may have been set back and then changed again, so only the Secrets show whether a key is needed.
+        // The keyring may have been reverted to an earlier state and then changed again. So only the Secrets show whether a key is needed.
         let mut missing = own.keys;
         missing.retain(|key| !keyring.has(&key.name));
         if !missing.is_empty() {

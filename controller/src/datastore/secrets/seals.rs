@@ -41,8 +41,8 @@ impl Seals {
             .chain([&self.derived])
             .chain(&self.former)
             .find_map(|seal| Some((seal.open(sealed)?, seal)));
-        let message = "pki/sa.key does not open the keys of the Secrets, nor does pki/keyring.key: put back the files that the cluster \
-            had when those keys were created";
+        let message = "pki/sa.key does not open the encryption keys of the Secrets, nor does pki/keyring.key: restore these files \
+            as they were when the encryption keys were created";
         opened.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, message))
     }
 

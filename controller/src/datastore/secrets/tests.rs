@@ -18,7 +18,8 @@ async fn put_secret(store: &KeyringStore, keyring: &Keyring) {
     store.datastore.put(&format!("{SECRETS}default/login"), value.into()).await.unwrap();
 }
 
-/// Puts `stored` into the datastore, and `own` into the file as if written at revision `noted`. Returns the merged keyring.
+/// Puts the keyring `stored` into the datastore. Puts the keyring `own` into the file, and notes the revision `noted` for it.
+/// Returns the merged keyring.
 async fn meet(
     store: &KeyringStore,
     stored: &Keyring,

@@ -161,8 +161,14 @@ fn fault(cause: String) -> Fault {
             "service account",
             "kube-controller-manager creates the service account: see `k0s logs kube-controller-manager`",
         ),
-        ("denied", "exempt objects with the label k0s.k0sproject.io/check in kube-system from that policy"),
-        ("PodSecurity", "the namespace kube-system needs the level privileged, as for kube-proxy"),
+        (
+            "denied",
+            "change the admission policy so that it allows objects with the label k0s.k0sproject.io/check in kube-system",
+        ),
+        (
+            "PodSecurity",
+            "the namespace kube-system needs the Pod Security level `privileged`, which kube-proxy needs too",
+        ),
         ("certificate", "check the clocks, and see `k0s certificate list`"),
     ];
     let remedy = known.into_iter().find(|(sign, _)| cause.contains(sign));

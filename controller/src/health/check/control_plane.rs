@@ -31,7 +31,7 @@ const GONE_AFTER_SECONDS: i64 = 3600;
 /// A controller whose API server is ready.
 pub struct Controller {
     pub name: String,
-    /// Name of the controller's lease. It is empty for a controller that cannot have peers.
+    /// Name of the controller's lease. It is empty if the cluster cannot have a second controller.
     pub lease: String,
     pub is_own: bool,
     api: Api,
@@ -92,7 +92,7 @@ impl Check<'_> {
         self.outcomes.add(Probe::Admission, "", admitted.await.map_err(fault));
     }
 
-    /// Probes this controller and the others that have not released their lease, and returns those that are ready.
+    /// Probes this controller and every other controller that has not released its lease. Returns the controllers that are ready.
     pub(super) async fn controllers(&self) -> Vec<Controller> {
         let own = &self.options.config.spec.api;
         let mut leases = self

@@ -29,7 +29,7 @@ pub const ONLY_SMALL: &str = "small packets arrive, but packets of the full MTU 
 const SILENT: &str = "no answer";
 const CONNECTIONS_MAX: usize = 256;
 const SEGMENT_BYTES_MAX: usize = 64 * 1024;
-/// Each step of an attempt may take the client's total time divided by this number.
+/// The client's total time, divided by this number, is the time limit for each step of an attempt.
 const STEPS: u32 = 5;
 
 pub async fn serve() -> io::Result<()> {

@@ -13,9 +13,9 @@ use super::{CLIENTS_BY, Check, Fault, REPEATED_FOR, in_pod, name};
 use crate::config::{Provider, join_host_port};
 use crate::operation::probe::Probe;
 
-/// The most server pods, and the most CoreDNS pods, that one client probes. The client's results must fit into 4 KiB.
+/// One client pod probes at most this many server pods, and at most this many CoreDNS pods. Its results must fit into 4 KiB.
 const PEERS_MAX: usize = 10;
-const KUBE_PROXY: &str = "if pods reach each other, see this node's pod of kube-proxy: `k0s kubectl -n kube-system get pods -o wide`";
+const KUBE_PROXY: &str = "if pods can reach each other, check the kube-proxy pod on this node: `k0s kubectl -n kube-system get pods -o wide`";
 const CORE_DNS: &str =
     "see `k0s kubectl -n kube-system logs -l k8s-app=kube-dns`, and the network policies of kube-system";
 
@@ -131,14 +131,15 @@ impl Check<'_> {
         }
     }
 
-    /// Returns the host port on the client's own node as a target. A firewall between nodes may block a random port.
+    /// Returns the host port on the client's own node as a target. Other nodes are not used, because a firewall between nodes may
+    /// block this random port.
     fn host_port(&self, own: &Server) -> Target {
         let address = join_host_port(text(&own.pod["status"]["hostIP"]), self.objects.host_port);
         target(
             Probe::HostPort,
             format!("echo={address}"),
             format!("a pod cannot reach the host port {address}"),
-            "the node's file in /etc/cni/net.d needs the plugin portmap, and its firewall must forward to pods",
+            "the node's CNI configuration in /etc/cni/net.d needs the plugin portmap, and the node's firewall must forward packets to pods",
         )
     }
 

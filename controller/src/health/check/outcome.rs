@@ -87,7 +87,7 @@ pub struct Summary {
     pub passed: bool,
     seconds: f64,
     probes: Vec<Outcome>,
-    /// Every machine has reported at least the kinds of problems that the k0s release with this number can detect.
+    /// A k0s release number. Every machine has checked itself for at least the kinds of problems that this release can detect.
     #[serde(skip)]
     pub detects: Option<u32>,
 }
@@ -149,7 +149,7 @@ impl Outcomes {
         self.found.get().push(Outcome { part, ..Outcome::new(probe, subject, Verdict::Failed, fault) });
     }
 
-    /// Adds a failure that the check of an earlier release would not find. The failure therefore never fails the trial of an upgrade.
+    /// Adds a failure that `k0s check` of an earlier release would not find. Such a failure never makes an upgrade roll back.
     pub fn fail_outside_trials(&self, probe: Probe, subject: &str, fault: Fault) {
         let outcome = Outcome::new(probe, subject, Verdict::Failed, fault);
         self.found.get().push(Outcome { detected_by: DetectedBy::Unknown, ..outcome });
@@ -168,7 +168,7 @@ impl Outcomes {
         });
     }
 
-    /// Records that one of the machines reports only the kinds of problems that the k0s release with this number can detect.
+    /// Records that one of the machines can detect only the kinds of problems that k0s release number `release` knows.
     pub fn limit_detection(&self, release: Option<u32>) {
         let mut detects = self.detects.get();
         *detects = detects.iter().copied().chain(release).min();

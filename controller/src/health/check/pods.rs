@@ -127,8 +127,8 @@ impl Check<'_> {
             for ((node, program), pod) in std::mem::take(&mut wanted).into_iter().zip(started) {
                 match pod {
                     Ok(pod) => servers.push(Server { node: node.clone(), pod, program }),
-                    // The Node's annotation says that its k0s binary can run in a pod, but a rollback to an earlier release
-                    // leaves that annotation in place. Retry with `pause`.
+                    // The Node's annotation says that the node's k0s binary can run in a pod. That may be false, because a rollback to an
+                    // earlier release leaves the annotation in place. Retry with the `pause` program.
                     Err(fault)
                         if program.is_some()
                             && [LINKS, in_pod::COMMAND].iter().any(|sign| fault.cause.contains(sign)) =>
@@ -172,7 +172,8 @@ impl Check<'_> {
         self.objects.owned(&format!("{}-{role}-{:08x}", self.objects.name, rand::random::<u32>()), role, spec)
     }
 
-    /// Creates the pod. It gets resource requests and limits only if a quota demands them, so that it fits on a full node.
+    /// Creates the pod. The pod normally has no resource requests or limits, so that it fits on a full node. They are added only
+    /// if a quota demands them.
     async fn create_pod(&self, mut pod: Value) -> Result<Value, Fault> {
         let path = format!("{SYSTEM}/pods");
         match self.api.create(&path, &pod).await {
@@ -192,7 +193,7 @@ impl Check<'_> {
     ) -> Vec<Result<Value, Fault>> {
         let mut found = join_all(pods.iter().map(|(_, pod)| self.create_pod(pod.clone()))).await;
         let mut warnings = Vec::new();
-        // For a client, look at the container, which ends a second or two before its pod does.
+        // For a client pod, look at the state of the container, which ends a second or two before the pod does.
         let has_phase = |pod: &Value| match phase {
             "Running" => pod["status"]["phase"] == phase && pod["status"]["podIP"].is_string(),
             _ => container_state(pod)["terminated"]["exitCode"] == 0,

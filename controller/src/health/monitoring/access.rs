@@ -22,7 +22,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 const ALLOWED_GROUPS: [&str; 2] = ["system:monitoring", "system:masters"];
 /// How long the API server's permission for a caller is reused without asking again.
 const FRESH_FOR: Duration = Duration::from_secs(60);
-/// Time for which a permission lasts while the API server does not answer.
+/// While the API server does not answer, a caller stays allowed for this long after the API server last allowed it.
 const WITHOUT_API_FOR: Duration = Duration::from_secs(3600);
 const ASK_WITHIN: Duration = Duration::from_secs(3);
 const REMEMBERED_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! The machine behind a metrics port: its certificate, its API client, and its metrics.
+//! The inputs of the metrics port on this machine: the serving certificate, the API client, and the metrics.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -22,7 +22,7 @@ pub struct Activity {
     pub driver: Driver,
     pub backup: backup::condition::Monitor,
     pub(crate) holders: Holders,
-    /// The machines that run another release than expected, each as its name, its release and the expected release.
+    /// The machines that do not run the expected release. Each entry has the machine's name, its release and the expected release.
     pub(crate) other_releases: Arc<Memory<Vec<[String; 3]>>>,
     /// The status of the control plane's components.
     pub(crate) components: Option<StatusBoard>,
@@ -67,7 +67,7 @@ pub fn metrics(
     }
     let differs = gauge(
         "k0s_machine_release_differs",
-        "A machine that runs another release than the newest controller.",
+        "A machine whose k0s release differs from the newest release among the controllers.",
         &["machine", "release", "expected"],
     )?;
     for labels in activity.other_releases.get().iter() {

@@ -26,7 +26,7 @@ const PAGE_WITHIN: Duration = Duration::from_secs(30);
 const PUBLIC: [&str; 7] =
     ["namespace", "ca.crt", "tls.crt", "token-id", "description", "expiration", "auth-extra-groups"];
 const ONLY_BY_FORM: &str =
-    "some values of Secrets are redacted only where their format or name identifies them as secret";
+    "some values of Secrets may not be redacted (they are recognised only by their format or name)";
 
 /// Returns the known secrets. `pid` is the process id of the running k0s.
 pub async fn known(options: &Options, pid: Option<u64>) -> Known {
@@ -153,7 +153,7 @@ impl Known {
         self.add_parts(secret);
     }
 
-    /// Adds each line of a PEM block literally, without other encodings, because `redact` recognises a whole key by its format.
+    /// Adds each line of a PEM block as it is. Other encodings are not needed, because `redact` recognises a whole key by its format.
     /// Text between and after the blocks is added as an ordinary secret.
     fn add_pem(&mut self, text: &str) {
         let mut is_in_block = false;

@@ -50,8 +50,8 @@ impl<S> Decision<S> {
         self.add(subject, Work::Failed(failure));
     }
 
-    /// Records that the subject's step is not due now. The subject's last failure is still shown if it has the same edition (the
-    /// same input of the step). Without this call, a failure is cleared as soon as a decision no longer contains its step.
+    /// Records that the subject's step is not due now. The status keeps showing the subject's last failure, as long as the step's
+    /// input (its *edition*) is the same. Without this call, a failure is cleared as soon as a decision no longer contains its step.
     pub fn postpone(&mut self, subject: Subject) -> &mut Task {
         self.add(subject, Work::Postponed)
     }

@@ -1,4 +1,5 @@
-//! Failures of parts, and the rule for showing them: a lasting failure is shown at once, and a transient one after [`QUIET_FOR`].
+//! Failures of reconcilers (parts), and the rule for showing them in the status. A lasting failure is shown at once, and a
+//! transient failure after [`QUIET_FOR`].
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use super::api;
 
 const QUIET_FOR: Duration = Duration::from_secs(10);
 pub const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
-/// One part shows at most this many problems, and at most this many failures. Failed steps beyond the limit are still retried.
+/// The status shows at most this many problems and this many failures for one reconciler (part). Failed steps that are not shown
+/// are still retried.
 pub const SHOWN_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

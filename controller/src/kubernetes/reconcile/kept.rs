@@ -1,8 +1,9 @@
-//! Keeps the result of a request until a watch shows that it may have changed.
+//! Caches the result of an API request until a watch shows that the result may have changed.
 //!
-//! A cache can lag behind a part's own writes. A part that must not decide on outdated facts reads the object from the API instead.
-//! As the key of the result, the part uses the object's version in the cache and the number of steps that the part has ended.
-//! So the part repeats the request only after a change or a step, and not while it merely waits.
+//! A watch cache can lag behind the writes of a reconciler (part). A part that must not decide on outdated facts therefore reads
+//! the object from the API. The result is stored under a key with two values: the object's version in the watch cache, and the
+//! number of steps that the part has finished. So the part repeats the request only after a change or a step, and not while it
+//! merely waits.
 
 use super::Memory;
 

@@ -44,8 +44,8 @@ pub struct Sighting {
 }
 
 impl Sighting {
-    /// Updates the `last` sighting of a lease. The wall time `clock` is used only for the first sighting: a lease whose renewal
-    /// time is far before or after `clock` has no time remaining.
+    /// Updates `last`, the previous observation of a lease. The wall time `clock` is used only for the first observation. If the
+    /// lease's renewal time is then far before or after `clock`, the lease has no time remaining.
     pub fn of(lease: &Lease, last: Option<Sighting>, clock: Timestamp, now: Instant) -> Sighting {
         let spec = lease.spec.clone().unwrap_or_default();
         let duration = Duration::from_secs(spec.lease_duration_seconds.unwrap_or(0).try_into().unwrap_or(0));
@@ -136,7 +136,8 @@ impl Leadership {
         }
     }
 
-    /// Retries until the lease is renewed. Returns when the successful request began, or `None` if another controller holds it.
+    /// Retries until the lease is renewed. Returns the start time of the successful request, or `None` if another controller holds
+    /// the lease.
     async fn renew(&self, pause: Duration, seen: &mut Option<Sighting>) -> Option<Instant> {
         sleep(pause).await;
         let mut failures = FailureLog::new(format!("cannot renew the lease {}", self.name));

@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use super::decision::{Task, Work};
 use super::failure::{Failure, SHOWN_MAX, Streak, Subject};
 
-/// Runs a step. The argument is the time since which the subject's steps have been failing, or else the start of this attempt.
+/// Runs a step. The argument is the time at which the subject's steps began to fail. If they are not failing, it is the start
+/// time of this attempt.
 pub type Job<'a> = Box<dyn FnOnce(Instant) -> BoxFuture<'a, Result<(), Failure>> + Send + 'a>;
 
 pub struct Steps<'a> {
@@ -29,15 +30,15 @@ struct InFlight<'a> {
     task: Task,
     begun: Instant,
     outcome: MaybeDone<BoxFuture<'a, Result<(), Failure>>>,
-    /// True if a round has seen a change while this step was running. That round's decision, even if it has no step, was made
-    /// without this step's effect.
+    /// True if a round has seen a change while this step was running. That round then decided without knowing this step's effect.
+    /// This also applies if the round decided on no step.
     has_missed_news: bool,
 }
 
 struct Failed {
     streak: Streak,
     edition: Option<u64>,
-    /// End of the retry pause, or `None` once a round has seen the pause end.
+    /// The time at which the pause before the retry ends. It becomes `None` when a round finds that the pause is over.
     pauses_until: Option<Instant>,
     may_show: bool,
 }

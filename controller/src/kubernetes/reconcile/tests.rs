@@ -259,7 +259,7 @@ fn problems_with_one_name_are_all_shown_up_to_the_limit() {
     let mut shown = BTreeMap::new();
     show((0..SHOWN_MAX + 3).map(problem).collect(), &mut shown);
     assert!(is_shown("many: fault 0") && is_shown("many: fault 99") && !is_shown("many: fault 100"));
-    assert!(is_shown("many: has a problem, too; the status leaves out this one and 2 more"));
+    assert!(is_shown("many: has a problem, too; the status leaves out this problem and 2 more"));
     show(vec![problem(1)], &mut shown);
     assert!(!is_shown("many: fault 0") && is_shown("many: fault 1"));
 }

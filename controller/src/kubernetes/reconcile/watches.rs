@@ -109,8 +109,8 @@ impl Watches {
         OnDemand { cache, is_wanted }
     }
 
-    /// Like `cache`, for a part that outlives its credentials or starts before they exist. Connection errors are not reported,
-    /// because other problems already say why the API is unreachable.
+    /// Like `cache`, for a reconciler (part) that outlives its credentials or starts before they exist. Connection errors are not
+    /// reported, because other problems in the status already say why the API is unreachable.
     pub fn reconnecting<K: Object, T: PartialEq + Send + 'static>(
         &mut self,
         connect: Connect,

@@ -13,8 +13,8 @@ pub const NAME: &str = "autopilot";
 pub const ATTEMPT: &str = "autopilot.k0sproject.io/attempt";
 /// Annotation of a Plan. While it is `true`, no further machine begins its upgrade.
 pub const PAUSED: &str = "autopilot.k0sproject.io/paused";
-/// Annotation of a Plan that was in the datastore when the datastore was set back to an earlier state. Its value is the result
-/// of [`edition`].
+/// Annotation that marks a Plan as outdated, because the Plan was in the datastore when the datastore was set back to an earlier
+/// state. Its value is the result of [`edition`].
 pub(crate) const HISTORY: &str = "autopilot.k0sproject.io/history";
 
 pub type Plan = super::Object<Kind>;
@@ -184,7 +184,7 @@ pub enum State {
     #[default]
     #[serde(alias = "")]
     SchedulableWait,
-    /// The Plan waits for a controller before it begins.
+    /// The Plan has not begun yet, because it waits for a controller.
     Schedulable,
     /// The cluster uses an API that the new release removes.
     Warning,

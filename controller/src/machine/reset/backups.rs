@@ -13,7 +13,7 @@ use super::directories;
 
 /// Levels of directories that are searched.
 const DEPTH_MAX: u8 = 5;
-/// Directories that are not searched, because they contain the files of containers, of which there can be millions.
+/// The search skips these directories, because they can contain millions of files that belong to containers.
 const OF_CONTAINERS: [&str; 3] = ["containerd", "kubelet", "pods"];
 /// The name of the first entry in our backup archives. It identifies an archive that the user has renamed.
 const FIRST_ENTRY: &[u8] = b"etcd-snapshot.db\0";
@@ -36,7 +36,7 @@ pub fn descriptions(deleted: &[PathBuf]) -> Vec<String> {
         let what = match kind {
             Kind::Archive => "the backup archive",
             Kind::Target => "the scheduled backups in",
-            Kind::OldData => "the data from before a restore or a move in",
+            Kind::OldData => "the old data that a restore or a datastore move has left in",
         };
         format!("{what} {}", path.display())
     };

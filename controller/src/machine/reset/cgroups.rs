@@ -1,4 +1,4 @@
-//! Removes the cgroups of pods, and the cgroups of k0s that remained because pods kept running after k0s had stopped.
+//! Removes the cgroups of pods. Also removes k0s's own cgroups, which remain if pods keep running after k0s has stopped.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -35,8 +35,8 @@ pub fn remove_pods() -> io::Result<()> {
     stop_slice()
 }
 
-/// Stops the pods' slice, which no longer has processes. With the kubelet's `systemd` driver the cgroups are units, and systemd
-/// would recreate them.
+/// Stops the pods' systemd slice, which no longer has processes. With the kubelet's `systemd` driver, the cgroups are systemd
+/// units. If they were only deleted, systemd would recreate them.
 fn stop_slice() -> io::Result<()> {
     if !Path::new("/run/systemd/transient").join(SLICE).exists() {
         return Ok(());

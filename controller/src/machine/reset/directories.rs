@@ -1,4 +1,4 @@
-//! Deletes directories, but never what is mounted in them.
+//! Deletes directories, but never the file systems that are mounted in them.
 //!
 //! Invariant: a directory that is on another mount than its parent is neither entered nor removed, because it may be a volume
 //! with data. `mounts` should already have unmounted everything, but this module does not rely on that.

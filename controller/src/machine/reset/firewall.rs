@@ -19,7 +19,7 @@ const OF_CNI: &str = "CNI-";
 /// Options of a rule whose values are names of chains, interfaces or sets of addresses.
 const NAMING: [&str; 5] = ["-j", "-g", "-i", "-o", "--match-set"];
 const COMMENT: &str = "--comment";
-/// The comment that identifies a kube-router rule which has none of the names in `OURS`.
+/// One rule of kube-router has none of the names in `OURS`. This comment identifies that rule.
 const OF_KUBE_ROUTER: &str = "allow outbound node port traffic on node interface";
 
 #[derive(Debug, thiserror::Error)]
@@ -38,8 +38,8 @@ enum Iptables {
     Host,
 }
 
-/// Removes the rules. `bin_dir` contains the node's symlinks to its iptables binary. They are needed because the binary may be in
-/// a directory that only `--bin-dir` has named.
+/// Removes the packet filter rules. `bin_dir` contains the node's symlinks to its iptables binary. These symlinks are needed to
+/// find the binary if k0s was started with `--bin-dir`.
 pub fn clean(search: &SearchPath, bin_dir: &Path) -> Result<(), FirewallError> {
     let used = fs::read_link(bin_dir.join("iptables")).unwrap_or_default();
     let beside_used = |name| Some(used.parent()?.join(name)).filter(|program| program.exists());
@@ -162,7 +162,7 @@ fn empty_tables(saved: &str) -> Vec<&str> {
     tables.filter(|table| is_empty(table)).filter_map(|table| table.lines().next()).collect()
 }
 
-/// Returns true for a rule outside of our chains that serves pods or leads to our chains.
+/// Returns true if a rule that is outside of our chains either handles traffic of pods or jumps to one of our chains.
 fn is_for_pods(rule: &str, is_ours: impl Fn(&str) -> bool) -> bool {
     let words = shlex::split(rule).unwrap_or_default();
     words.iter().zip(words.iter().skip(1)).any(|(option, value)| match option.as_str() {

@@ -17,7 +17,7 @@ const CALICO_TUNNELS: [&str; 4] = ["vxlan.calico", "vxlan-v6.calico", "wireguard
 /// The name prefix and the link kinds of kube-router's tunnels to other nodes. A hexadecimal number follows the prefix.
 const TUNNEL: &str = "tun-";
 const TUNNEL_KINDS: [&str; 2] = ["ipip", "ip6tnl"];
-/// The routing protocols that kube-router and k0s mark their routes with.
+/// The routing protocol numbers with which kube-router and k0s mark their routes.
 const ROUTE_PROTOCOLS: [u8; 2] = [17, worker::role::network::ROUTE_PROTOCOL];
 const ROUTING_TABLES: std::ops::RangeInclusive<u8> = 77..=79;
 const SETS: [&str; 4] = ["kube-router-", "KUBE-", "inet6:kube-router-", "inet6:KUBE-"];

@@ -90,7 +90,7 @@ impl<'a> Owned<'a> {
         self.parts().iter().any(|part| path.starts_with(part))
     }
 
-    /// The directories below which mounts belong to k0s.
+    /// Every mount below one of these directories belongs to k0s.
     pub fn trees(&self) -> Vec<PathBuf> {
         self.parts().into_iter().filter(|part| self.share == Share::Whole || !part.is_symlink()).collect()
     }
@@ -125,7 +125,7 @@ impl<'a> Owned<'a> {
             return directories::remove_with_last(path, &marker);
         }
         self.parts().iter().map(|part| remove_part(part)).fold(Ok(()), Result::and)?;
-        tracing::warn!("{} has files that k0s did not make: they were kept", path.display());
+        tracing::warn!("{} has files that k0s did not create, and those files were kept", path.display());
         directories::remove(&marker)
     }
 }

@@ -76,8 +76,8 @@ impl Process {
         })
     }
 
-    /// Kills the process. Its start time is checked while the pidfd is open, so the signal cannot hit a later process with the
-    /// same pid.
+    /// Kills the process. The process's start time is checked while the pidfd is open, so the signal cannot hit a later process
+    /// with the same pid.
     fn kill(self) {
         if let Some(Ok(pidfd)) = Pid::from_raw(self.pid).map(|pid| pidfd_open(pid, PidfdFlags::empty()))
             && Process::read(self.pid).is_some_and(|now| now.start_ticks == self.start_ticks)

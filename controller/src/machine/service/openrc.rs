@@ -9,7 +9,7 @@ use worker::host::files::FileError;
 
 use super::{Definition, OOM_SCORE_ADJUST, ServiceError, output, run};
 
-/// Upstream's base name of the log files, which log shippers and logrotate are configured for.
+/// The base name that upstream's k0s gives its log files. Existing configurations of log shippers and logrotate expect this name.
 const UPSTREAM_LOG: &str = "k0s";
 const RUNLEVEL: &str = "default";
 /// This directory has a subdirectory for each runlevel, with symlinks to the runlevel's services.

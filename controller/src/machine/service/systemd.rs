@@ -104,8 +104,8 @@ pub fn is_active(name: &str) -> Result<bool, ServiceError> {
     Ok(["active", "activating", "reloading", "deactivating"].contains(&state.trim()))
 }
 
-/// Starts the unit without waiting. If an earlier release wrote the unit file, a waiting start would block until the other
-/// controllers answer.
+/// Starts the unit, and does not wait for it. With a unit file from an earlier release, `systemctl start` would otherwise block
+/// until the other controllers answer.
 pub fn start(name: &str) -> Result<(), ServiceError> {
     run(SYSTEMCTL, &["start", "--no-block", name])
 }

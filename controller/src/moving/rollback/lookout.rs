@@ -26,7 +26,7 @@ use crate::join::abandoned;
 use crate::moving::Site;
 
 const ASK_EVERY: Duration = Duration::from_secs(10);
-/// A start waits this long for a controller that is powered off.
+/// At startup, k0s waits this long for the answer of another controller, which may be powered off.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 pub struct Lookout {
@@ -36,7 +36,7 @@ pub struct Lookout {
     join_port: u16,
 }
 
-/// The address of a join API, and the id of the store about which it is asked.
+/// The address of a controller's join API, and the id of a store. That controller is asked whether it has abandoned this store.
 type Question = (String, u64);
 
 impl Lookout {
@@ -44,7 +44,7 @@ impl Lookout {
         Lookout { paths: site.paths.clone(), in_use, join_port: site.spec.api.k0s_api_port.get() }
     }
 
-    /// Fails when another controller has rolled back.
+    /// Keeps asking the other controllers, and fails when one of them has rolled back.
     pub async fn run(&self) -> Result<Infallible> {
         loop {
             sleep(ASK_EVERY).await;
@@ -113,7 +113,7 @@ impl Lookout {
 pub fn refuse_if_superseded(moves: &Moves) -> Result<()> {
     let Some(address) = &moves.superseded_by else { return Ok(()) };
     bail!(
-        "the controller at {address} has rolled the cluster back to the data from before its last move, so this controller's datastore \
-         is no longer the cluster's: run `k0s restore --rejoin` here, and start k0s with that controller's spec.storage and a new join token"
+        "the controller at {address} has rolled the cluster back to the data from before its last move. The cluster no longer uses \
+         this controller's datastore: run `k0s restore --rejoin` here, and start k0s with that controller's spec.storage and a new join token"
     )
 }

@@ -20,11 +20,12 @@ use crate::join::api::is_listening;
 use crate::moving::{Site, leftover};
 use crate::operation::move_record::{Board, MoveRecord, MoveState, database};
 
-/// How long to wait for a process to report to its database again. It is longer than the ten seconds between two reports.
+/// How long to wait for the next heartbeat that a running process writes to its database. It is longer than the ten seconds
+/// between two heartbeats.
 const REPORT_WITHIN: Duration = Duration::from_secs(12);
 
-/// Fails while another controller runs. It checks `others`, which took part in the move, and the controllers that the new store
-/// lists because they have joined since.
+/// Fails while another controller runs. It checks `others`, which took part in the move. It also checks the controllers that have
+/// joined since the move, which the new store lists.
 pub async fn check_unused(others: &[String], new_database: Option<&Target>, paths: &Paths) -> Result<()> {
     let api = |name: &String| Some((name.clone(), format!("https://{}", Site::api_address_in(name)?)));
     let mut listeners = Vec::from_iter(others.iter().filter_map(api));
@@ -69,7 +70,7 @@ async fn other_members(paths: &Paths) -> Result<Vec<Member>> {
     .await
 }
 
-/// True if a process uses the database. A stopped process's last report stays for a while, so this waits for a newer report.
+/// True if a process uses the database. The last heartbeat of a stopped process stays for a while, so this waits for a newer one.
 async fn has_user(database: &SqlOptions) -> Result<bool> {
     let Some(first) = database.reports_of_users().await?.into_iter().max() else { return Ok(false) };
     sleep(REPORT_WITHIN).await;
@@ -80,7 +81,8 @@ async fn has_user(database: &SqlOptions) -> Result<bool> {
 pub async fn fence(rollback: &Rollback, paths: &Paths) {
     if let Err(error) = try_fence(rollback, paths).await {
         tracing::warn!(
-            "the new database was not fenced, so a controller could still use it: when the database is reachable again, repeat `k0s \
+            "the new database was not fenced (blocked for writes), so a controller could still use it. When the database is \
+             reachable again, repeat `k0s \
              datastore rollback`, or drop the database ({error:#})"
         );
     }

@@ -38,7 +38,7 @@ pub struct OldData {
     pub marked_revision: i64,
     /// The highest revision in the snapshot.
     pub revision: i64,
-    /// The sealed keyring that encrypts the Secrets.
+    /// The keyring with the keys that encrypt the Secrets. The keyring itself is encrypted (sealed).
     pub keyring: Option<Vec<u8>>,
 }
 
@@ -66,7 +66,7 @@ impl OldData {
         match failure {
             Some(error) => Err(error.context("cannot read the old data, so nothing was changed")),
             None => bail!(
-                "this controller no longer has the old data of the last move, which `k0s datastore prune` removes: restore a backup"
+                "this controller no longer has the old data of the last move (`k0s datastore prune` removes that data): restore a backup"
             ),
         }
     }
@@ -101,7 +101,7 @@ impl Location {
         Ok(sqlite.chain(etcd.filter(|file| file.exists()).map(Location::Etcd)).collect())
     }
 
-    /// Returns `None` if the data here does not belong to a store that a move has left.
+    /// Returns `None` if the data at this location is not the old store of a move.
     async fn read(self, paths: &Paths) -> Result<Option<OldData>> {
         let directory =
             Some(paths.database_dir()).filter(|found| found.exists()).unwrap_or(paths.data_dir.clone());
@@ -115,7 +115,8 @@ impl Location {
         let mut trailer = TrailerPolicy::Required;
         let snapshot = match self {
             Location::Database(target, options) => {
-                // Check the record first. Opening would create a store in an empty database, and wait for an unreachable one.
+                // Check the move record before opening the store. Opening would create a store in an empty database, and would wait for
+                // an unreachable database.
                 if MoveRecord::in_database(&options)
                     .await?
                     .is_none_or(|record| record.state != MoveState::Switched)

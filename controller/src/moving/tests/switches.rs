@@ -159,7 +159,7 @@ async fn the_new_configuration_is_refused_if_the_move_has_not_switched() {
     })
     .unwrap();
     for _ in 0..2 {
-        assert!(refused_start(&killed, &new).await.contains("a move that ended before its switch"));
+        assert!(refused_start(&killed, &new).await.contains("the move ended before the cluster switched"));
     }
     serves(&killed, &old).await;
 }

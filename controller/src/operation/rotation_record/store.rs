@@ -55,7 +55,7 @@ impl RotationStore {
         self.record()?.replace(version, record, others).await
     }
 
-    /// Applies `change` to the stored record, unless that record has another rotation or another stage than `seen`.
+    /// Applies `change` to the stored record, but only if that record still has the same rotation and the same stage as `seen`.
     pub async fn update(
         &self,
         seen: &RotationRecord,

@@ -8,7 +8,7 @@ use super::{Controller, next};
 
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// Time after which a controller that has the turn is skipped, because it may be down.
+    /// If a controller has had the turn for this long, it is skipped, because it may be down.
     pub turn_within: Duration,
     pub look_every: Duration,
 }

@@ -15,7 +15,7 @@ use crate::operation::turns::{self, Controller, Progress, Rank, Turn};
 use crate::pki::journal::Stage;
 use crate::pki::succession::covers;
 
-/// Seconds without a lease or a sign of life after which a controller loses its turn.
+/// A controller loses its turn after this many seconds without a lease or another sign of life.
 const CONTROLLER_SILENT_MAX: i64 = 60;
 /// Seconds after which the next node gets its turn, even if the previous node has not finished.
 const NODE_WITHIN: i64 = 120;
@@ -95,8 +95,8 @@ fn between_rotations(mut record: RotationRecord, facts: &Facts) -> Option<Step> 
     if *published != facts.cas && !covers(published, &facts.cas) {
         record.has_outdated_pods = true;
         record.issued_at = 0;
-        // Save the record before publishing the new CA. The change is detected by comparing with the published CA, so it cannot be
-        // detected afterwards.
+        // Save the record before publishing the new CA. A changed CA is detected by comparing it with the published CA. So after
+        // publishing, the change could no longer be detected.
         return save(record, String::new(), facts).or_else(|| publish(facts, None));
     }
     let publishing = publish(facts, None);
@@ -140,8 +140,8 @@ fn publish(facts: &Facts, step: Option<String>) -> Option<Step> {
     data.iter().any(|(key, text)| facts.published.get(*key) != Some(text)).then_some(Step::Publish(data))
 }
 
-/// Chooses the controller whose turn it is. A controller whose components do not come back keeps its turn, so that the same
-/// fault cannot take down a second controller.
+/// Chooses the controller whose turn it is. If a controller's components fail to restart, that controller keeps its turn. So the
+/// same fault cannot take down a second controller.
 fn controller_in_turn(record: &mut RotationRecord, running: &[String], now: i64) -> Option<String> {
     let lags = |name: &String| !record.has_reached(name, record.phase.stage());
     let is_at_work = |(name, sign): &(String, i64)| {

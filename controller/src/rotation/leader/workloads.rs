@@ -1,4 +1,4 @@
-//! The facts about nodes and system pods that a rotation needs. The leader watches them only while it has such work.
+//! The facts about nodes and system pods that a key rotation needs. The leader watches these objects only while it needs them.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::config::Provider;
 use crate::kubernetes::reconcile::{Failure, OnDemand, Watches, all, api};
 
 const STEP: &str = "k0s.k0sproject.io/certificates";
-/// Every release of ours that can take part in a rotation also writes this annotation, so it identifies such nodes.
+/// This annotation identifies the nodes that can take part in a rotation, because all our releases that support rotations write it.
 const IMAGES: &str = "k0s.k0sproject.io/system-images";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -75,7 +75,7 @@ pub fn doubts(paths: &Paths, is_controller: bool) -> Option<String> {
     ))
 }
 
-/// The addresses that the configuration makes k0s listen on, and that this machine does not have.
+/// Reports each configured listen address that this machine does not have.
 pub(crate) fn missing_addresses(options: &ControllerOptions) -> Vec<String> {
     let is_missing = |address: &IpAddr| {
         TcpListener::bind((*address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)

@@ -45,14 +45,14 @@ pub(crate) async fn of_controller(options: &ControllerOptions) -> Vec<String> {
     problems
 }
 
-/// Returns the components' complaints about their arguments while they emulate the previous minor release. Returns `None` if they
-/// accept the arguments in that mode, or if the start would not use that mode.
+/// Returns the errors that the components report for their arguments when they emulate the previous minor release. Returns `None`
+/// if they accept the arguments, or if k0s would not use emulation at its next start.
 async fn objections_to_emulation(
     options: &ControllerOptions,
     config: &K0sConfig,
     server: &Program,
 ) -> Option<Vec<String>> {
-    // The next start of a running k0s may be the trial of an upgrade.
+    // If k0s is running now, its next start may be the trial of a new release.
     let may_be_trial = running(options).is_some() || UpgradeRecord::is_on_trial(&options.paths);
     let has_peers = !options.is_only_controller() && !options.single;
     let minor = server.release?.minor.checked_sub(1).filter(|_| has_peers || may_be_trial)?;

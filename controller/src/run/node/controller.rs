@@ -102,7 +102,7 @@ impl Node {
         let ControllerOptions { paths, config, .. } = options;
         let Configured { place, prepared: Prepared { plan, facts, .. }, settings, .. } = configured;
         self.stop_within = stop_within(plan);
-        // End the processes that an earlier k0s left running first, because they still hold their ports.
+        // First end the processes that an earlier k0s left running, because they still hold their ports.
         for spec in plan.stages.iter().flatten() {
             self.launcher.reclaim(spec).await?;
         }
@@ -171,7 +171,7 @@ async fn configure(options: &ControllerOptions, server: Option<Program>) -> Resu
     Ok(Configured { server, evidence, place, prepared, settings })
 }
 
-/// Refuses programs that cannot take over this machine's data, and warns about programs that may not work.
+/// Refuses Kubernetes programs whose release does not fit this machine's data, and warns about programs that may not work.
 async fn check_programs(options: &ControllerOptions, server: &Program) -> Result<Evidence, NodeError> {
     let datastore = options.datastore.clone();
     let paths = options.paths.clone();
@@ -211,13 +211,13 @@ async fn run_control_plane(
             evidence = stored_release(options).await;
             check_skew(&evidence, server, options)?;
         }
-        // A controller without peers needs no emulation outside of an upgrade trial, because it records the new minor release
-        // at once.
+        // If no other controller can exist, emulation is needed only during the trial of an upgrade. At other times, the
+        // controller records the new minor release at once.
         if (settings.has_peers || UpgradeRecord::is_on_trial(paths))
             && let Some(minor) = evidence.to_emulate(server, &config.spec.api)
         {
             tracing::info!(
-                "the components emulate Kubernetes 1.{minor} until all controllers have passed their trials"
+                "the components emulate Kubernetes 1.{minor} until all controllers have passed their trials of the new release"
             );
             channels.emulated.send_replace(Some(minor));
         }
@@ -318,11 +318,11 @@ async fn stored_release(options: &ControllerOptions) -> Evidence {
 /// The key prefix that the cluster used in an external etcd and has kept after a move. `None` if it is `/registry`.
 async fn stored_prefix(options: &ControllerOptions) -> Option<String> {
     let read = || async { Client::of(&options.paths.datastore_socket())?.get(PREFIX).await };
-    let found = until_read("the prefix of the keys", read).await?;
+    let found = until_read("the prefix of kube-apiserver's keys", read).await?;
     Some(String::from_utf8_lossy(&found.value).into_owned())
 }
 
-/// Repeats `read` until the datastore answers. Meanwhile the datastore's monitor shows the reason in the status.
+/// Repeats `read` until the datastore answers. While this waits, the datastore's monitor shows the reason in the status.
 async fn until_read<T, F: Future<Output = io::Result<T>>>(subject: &str, read: impl Fn() -> F) -> T {
     let mut failures = FailureLog::new(format!("cannot read {subject} from the datastore"));
     loop {

@@ -186,7 +186,7 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
             }
         }
     };
-    // The list of servers to report stays empty, because the datastore's monitor already reports a controller that is gone.
+    // Report no unreachable servers from here, because the datastore's monitor already reports a controller that is gone.
     let reported = watch::Sender::default();
     let probe = |server: &str| api_client::readyz(paths, format!("https://{server}"));
     let first_answer = async {
@@ -199,7 +199,7 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
             }
             problem.report(
                 Severity::Warning,
-                format!("votes, but no API server answers among {known:?}"),
+                format!("votes, but no API server answers at the addresses {known:?}"),
                 "run a controller without --witness; this witness must have the same spec.api.port as that controller, and must be able to \
                  reach that port",
             );

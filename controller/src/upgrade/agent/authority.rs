@@ -14,8 +14,8 @@ use crate::kubernetes::resources::plan::{self as resource, TargetState};
 use crate::upgrade::plan::{self, ATTEMPT, Plan};
 use crate::upgrade::signal::{Phase, Role, Signal};
 
-/// The number of times that the Plan is read before a signal is refused. The permission to read the Plan takes a moment to reach
-/// an API server. Also, a leader that runs `+k0s.100` writes the Plan's status after the signal.
+/// The Plan is read this many times before an upgrade request (signal) is refused. The permission to read the Plan takes a moment
+/// to reach an API server. Also, a leader that runs `+k0s.100` writes the Plan's status only after it has sent the request.
 const LOOKS_MAX: u32 = 10;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -23,7 +23,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub enum Refusal {
     #[error("there is no Plan that this machine may read")]
     NoPlan,
-    #[error("the Plan has no such command")]
+    #[error("the Plan has no command that matches the request")]
     OtherCommand,
     #[error("the Plan's status does not say that it is this machine's turn")]
     NotDue,
@@ -31,8 +31,8 @@ pub enum Refusal {
     Held,
 }
 
-/// Checks the signal, and returns it with the whole URL and the trial's time limit from the Plan. The outer error means that the
-/// API has not answered.
+/// Checks the upgrade request (signal) against the Plan. Returns the request, with the full URL and the trial's time limit taken
+/// from the Plan. The outer error means that the API has not answered.
 pub async fn confirm(
     client: &Client,
     role: Role,
@@ -87,7 +87,7 @@ mod tests {
 
     use super::*;
 
-    /// A Plan that upgrades the worker `due` now, and its signal.
+    /// A Plan that is upgrading the worker named `due`, and that worker's upgrade request (signal).
     fn running() -> (resource::Plan, Signal) {
         let platform = format!("linux-{}", release::architecture());
         let command =

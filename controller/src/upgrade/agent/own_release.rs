@@ -78,7 +78,7 @@ impl OwnRelease {
 }
 
 impl Part for OwnRelease {
-    /// The machine's actual release, then the release on its object and whether that object has a rollback order.
+    /// Three facts: the machine's actual release, the release on its Node or ControlNode, and whether that object has a rollback order.
     type Facts = (Option<MachineRelease>, (Option<MachineRelease>, bool));
     type Step = Step;
     const WITHIN: Duration = Duration::from_secs(900);
@@ -135,8 +135,8 @@ impl Part for OwnRelease {
         machine::roll_back(paths, &installed, reason)
             .map_err(|error| with_causes(&error))
             .describe(&failure)?;
-        // A worker reports the previous release now, because `+k0s.100` would not report it after the rollback. A controller
-        // counts as rolled back only when it runs again, and every release shows that in the controller's ControlNode.
+        // A worker reports the previous release now, because `+k0s.100` would not report it after the rollback. A controller need not
+        // do so. It counts as rolled back only when it runs again, and every release then updates the controller's ControlNode.
         if *role == Role::Worker {
             tell(&MachineRelease { runs: own.previous.clone(), ..MachineRelease::default() }).await.ok();
         }

@@ -28,8 +28,8 @@ use crate::upgrade::{UpgradeError, Wanted, remove};
 /// Annotation of a Node or ControlNode that orders the machine to remove the image bundles of a failed Plan. Its value identifies
 /// that Plan's attempt.
 pub const DISCARD_ORDER: &str = "k0s.k0sproject.io/discard-bundles";
-/// The content of a bundle's mark file if the bundle was found beside a k0s binary. Such a bundle is downloaded again at the next
-/// attempt, because it may have been corrected.
+/// The content of a bundle's marker file if k0s found the bundle next to the k0s binary at the download source. Such a bundle is
+/// downloaded again at the next attempt, because it may have been corrected.
 const BESIDE: &[u8] = b"beside";
 /// The pause before a failed import is retried. An import can fail because containerd restarts when its configuration changes.
 const IMPORT_AGAIN_AFTER: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ fn name_of(source: &Source) -> String {
     if name.is_empty() { "images.tar" } else { name }.to_owned()
 }
 
-/// The source of the bundle that `make release` has put beside this k0s binary.
+/// Returns the location of the image bundle that `make release` publishes next to this k0s binary.
 pub fn beside(k0s: &Source) -> Option<Source> {
     expected::release_in(&k0s.to_string(), "k0s")?;
     let name = name_of(k0s).replacen("k0s", BUNDLE, 1);
@@ -155,8 +155,8 @@ impl Bundle {
         Ok(crate::upgrade::rename(&self.partial(), &file)?)
     }
 
-    /// Marks the bundle for removal if its Plan fails. A bundle that replaces a file of the same name is not marked, because the
-    /// node would then be left with neither file.
+    /// Marks the bundle for removal if its Plan fails. A bundle that replaces a file of the same name is not marked. Removing it
+    /// would leave the node with neither the old file nor the new one.
     fn note_plan(&self, file: &Path) -> Result<(), FileError> {
         let paths = &self.paths;
         match &self.attempt {

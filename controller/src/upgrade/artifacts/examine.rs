@@ -19,7 +19,7 @@ use crate::config::release::Release;
 use crate::upgrade::guard;
 
 /// An environment variable that makes `config validate` use the flags of the running k0s, because the upgrade restarts k0s with
-/// those flags. It is not a flag, because the new binary may be of a release that does not know it.
+/// those flags. A variable is used instead of a flag, because the new binary may be of a release that would reject the flag.
 pub const FOR_RESTART: &str = "K0S_VALIDATE_FOR_RESTART";
 const COMMAND_WITHIN: Duration = Duration::from_secs(300);
 /// Disk space that must be left for the datastore and the logs.

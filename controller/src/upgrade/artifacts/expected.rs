@@ -49,7 +49,7 @@ impl Expected {
         let [own_major, own_minor, _] = own.kubernetes;
         if major != own_major || minor.abs_diff(own_minor) > 1 {
             return Err(format!(
-                "is {version}, and this machine runs {}: Kubernetes allows one minor release at a time",
+                "is {version}, and this machine runs {}: Kubernetes allows a change of only one minor release at a time",
                 release::K0S
             ));
         }
@@ -63,7 +63,7 @@ impl Expected {
     }
 }
 
-/// The release in the file name `<kind>-<release>-<architecture>`. `None` on a machine that does not require signatures.
+/// Returns the release in the file name `<kind>-<release>-<architecture>`. Returns `None` if this machine does not require signatures.
 pub fn named_release(source: &Source, kind: &str, paths: &Paths) -> Option<String> {
     release_in(&source.to_string(), kind).filter(|_| paths.release_key().exists())
 }

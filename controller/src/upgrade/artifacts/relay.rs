@@ -1,8 +1,8 @@
 //! Serves the files of a running Plan to machines that cannot get them from their URLs.
 //!
-//! A controller downloads a file when the first machine asks for it, and answers 503 meanwhile. Invariant: a controller serves a
-//! file only if the Plan names it and it has passed the controller's own checks. Only readers of the Plan can know the name under
-//! which the file is served. The machine checks the file again.
+//! A controller downloads a file when the first machine asks for it, and answers 503 during the download. Invariant: a controller
+//! serves a file only if the Plan names the file, and the file has passed the controller's own checks. Only readers of the Plan can
+//! know the name under which the file is served. The machine checks the file again.
 
 use std::collections::BTreeMap;
 use std::io::{self, SeekFrom};

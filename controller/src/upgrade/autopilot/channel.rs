@@ -37,8 +37,8 @@ use crate::upgrade::signal;
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// The interval between two requests to the server inside a time window, unless upstream's variable `K0S_UPDATE_PERIOD` is set.
 const ASK_EVERY: Duration = Duration::from_secs(600);
-/// With the strategy `cron`, a failed request is retried for this long after the scheduled time. A later upgrade would run at a
-/// time that nobody has allowed.
+/// With the strategy `cron`, a failed request is retried for this long after the scheduled time. After that, the upgrade would
+/// run at a time that the user has not allowed.
 const CRON_WINDOW: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const PERIOD_VARIABLE: &str = "K0S_UPDATE_PERIOD";
@@ -250,8 +250,8 @@ impl Part for Channels {
     }
 }
 
-/// True if any release other than the last Plan's is accepted. As in upstream, that is the case with the strategy `cron` if a
-/// command has `forceupdate`.
+/// True if the UpdateConfig accepts every release that differs from the last Plan's release. As in upstream, that is the case
+/// with the strategy `cron` if a command has `forceupdate`.
 fn is_forced(spec: &Spec) -> bool {
     let mut updates = spec.plan_spec.commands.iter().flat_map(|command| &command.k0supdate);
     window::of(&spec.upgrade_strategy).is_none() && updates.any(|update| update.forceupdate == Some(true))

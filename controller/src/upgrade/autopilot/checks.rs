@@ -67,8 +67,8 @@ pub async fn examine(
     let last = Rollout::read(&cx.client).await?;
     let rollout = last.continued_by(&plan.attempt, plan.upgrade());
     if last.stage != Stage::Running && !fleet.upgraded(&rollout).is_empty() {
-        // A leader that ran `+k0s.100` has already upgraded some machines, so the new release may have caused the vital failures.
-        // Remove them from the baseline, so that they count against the new release.
+        // A leader that ran `+k0s.100` has already upgraded some machines, so the new release may have caused the serious failures
+        // (see `is_vital`). Remove them from the list of earlier failures, so that they count against the new release.
         baseline.failed.retain(|failed| !baseline::is_vital(failed));
     }
     let mut news: Vec<_> =
@@ -92,8 +92,8 @@ pub async fn examine(
     Ok(None)
 }
 
-/// Checks the add-ons, and ends the rollout. The add-ons need their own check, because they may change after the controllers'
-/// trials: they are updated only when the last node has their new images.
+/// Checks the add-ons, and ends the cluster's upgrade. The add-ons need their own check, because they may change after the
+/// controllers' trials. They are updated only when the last node has their new images.
 pub async fn conclude(cx: &Context, object: &resource::Plan) -> Result<Objection, Failure> {
     let plan = Plan::of(object);
     let prober = cx.prober();
@@ -126,8 +126,8 @@ pub async fn conclude(cx: &Context, object: &resource::Plan) -> Result<Objection
     Ok(None)
 }
 
-/// Returns the reason why `operation::gate` refuses a Plan that restarts controllers. A Plan need not announce itself with a
-/// claim, because the Plan object itself blocks later operations.
+/// Returns the reason why `operation::gate` refuses a Plan that restarts controllers. Unlike other operations, a Plan need not
+/// announce itself with a Lease (claim), because the Plan object itself blocks later operations.
 pub async fn conflict_of_plan(cx: &Context) -> Result<Option<String>, Failure> {
     let refusal = gate::may_begin(Operation::Plan.into(), &in_flight(cx).await?).err();
     Ok(refusal.map(|refusal| refusal.running.to_string()))
@@ -185,8 +185,8 @@ pub async fn older_server(cx: &Context, worker: &Id, release: &str) -> Result<Op
     Ok(older.map(|(url, _)| format!("the API server at {url} does not serve 1.{} yet", new.minor)))
 }
 
-/// Names a network add-on whose pods this upgrade is still replacing. A drain waits for it, because a node without that add-on's
-/// pod would keep sending traffic to evicted pods.
+/// Returns the name of a network add-on if this upgrade is still replacing its pods. A drain waits for that replacement, because
+/// a node without the add-on's pod would keep sending traffic to evicted pods.
 pub async fn changing_network(cx: &Context) -> kube::Result<Option<String>> {
     let before = Rollout::read(&cx.client).await?.add_ons;
     let is_changing = |set: &DaemonSet| {

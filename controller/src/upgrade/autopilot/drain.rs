@@ -75,8 +75,8 @@ pub async fn step(
     Ok(refused.or(stopping))
 }
 
-/// Warns about the pods that the drain deletes permanently. The Plan's checks have already named these pods, unless the pods
-/// were created later or the worker is upgraded after the Plan was completed.
+/// Warns about the pods that the drain deletes permanently. The Plan's checks have usually named these pods already. They have
+/// not if the pods were created later, or if the worker is upgraded after the Plan was completed.
 async fn announce_lost_pods(cx: &Context, node: &str) -> kube::Result<()> {
     let warnings = drains::lost_pods(&cx.client, &[node.to_owned()].into()).await?;
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));

@@ -21,10 +21,11 @@ const CHECKED_WITHIN: Duration = Duration::from_hours(6);
 #[derive(Default)]
 pub struct Facts {
     pub object: Option<resource::Plan>,
-    /// The machines that match each command, by the command's index. They are looked up only for a command that has no targets
-    /// yet, or that may gain late workers (see `late`).
+    /// The machines that match each command, by the command's index. They are looked up only if the command has no targets yet, or
+    /// if it may gain workers that have missed the upgrade (see `late`).
     pub discovered: BTreeMap<usize, Discovered>,
-    /// The existing machines that have an open upgrade request (signal), or whose turn it is. During `staging`, all machines.
+    /// The existing machines that have an open upgrade request (signal), or whose turn it is. During the download phase
+    /// (`staging`), this has all machines.
     pub machines: BTreeMap<Id, Machine>,
     pub fleet: Fleet,
     pub rollout: Rollout,
@@ -34,9 +35,10 @@ pub struct Facts {
     pub is_from_channel: bool,
     /// Set while the UpdateConfig's time window is closed: the reason why no machine may begin its turn now.
     pub closed_window: Option<String>,
-    /// True during `staging` if the cluster still has the RBAC rules of upstream's agents.
+    /// True if the cluster still has the RBAC rules of upstream's agents. It is set only during the download phase (`staging`).
     pub is_from_upstream: bool,
-    /// The reason why the Plan may not send its first signal: a conflicting operation, or a controller of the Plan that is not ready.
+    /// The reason why the Plan may not send its first upgrade request (signal). Either another operation conflicts with the Plan,
+    /// or one of the Plan's controllers is not ready.
     pub unready: Option<String>,
     /// If a check of the cluster has not passed: the state that the Plan gets, and the reason.
     pub objection: Option<(State, String)>,
@@ -52,21 +54,22 @@ pub struct Machine {
     pub platform: String,
     pub signal: Option<Signal>,
     pub is_open: bool,
-    /// How long this leader has seen the machine's current signal. The objects' timestamps are not used, because they come from
-    /// other clocks.
+    /// How long this leader has seen the machine's current upgrade request (signal). The objects' timestamps are not used, because
+    /// they come from other machines' clocks.
     pub waited: Duration,
     /// The reason why the machine could not restart at the last attempt.
     pub obstacle: Option<String>,
-    /// True if it is the machine's turn, but the window closed before its drain began, for example during its download.
+    /// True if it is the machine's turn, but the maintenance window closed before the machine's drain began. That can happen while
+    /// the machine downloads its files.
     pub awaits_window: bool,
 }
 
 #[derive(Debug)]
 pub enum Step {
     Record(Box<PlanChange>),
-    /// Carries out the change, and replaces the machine's old signal (the first of the pair) by the new one.
+    /// Carries out the change, and replaces the machine's upgrade request (signal). The pair has the old request and the new one.
     Machine(Change, Id, Box<(Option<Signal>, Signal)>),
-    /// Checks the cluster for the given `preflight` steps, and begins the rollout of the release that the string names.
+    /// Checks the cluster for the given `preflight` steps, and then begins the upgrade. The string is the new release.
     Examine(Box<resource::Plan>, Vec<preflight::Step>, String),
     /// Checks the add-ons, and ends the rollout.
     Conclude(Box<resource::Plan>),

@@ -1,7 +1,7 @@
 //! Reopens a completed Plan for *late* workers, which were powered off or have joined with an earlier release. Pure.
 //!
 //! Invariant: a Plan is reopened only while its controllers still run its release, and never for a worker with a later release.
-//! A Plan from an UpdateConfig stays completed until its time window opens, so that it blocks no other operation meanwhile.
+//! A Plan from an UpdateConfig stays completed until the maintenance window opens, so that it blocks no other operation while it waits.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::upgrade::plan::Plan;
 use crate::upgrade::releases::drift;
 use crate::upgrade::signal::Role;
 
-/// The pause before a late worker that has failed gets its upgrade request (signal) again. The worker does not repeat a failed trial.
+/// If a worker that had missed the upgrade fails, it gets its upgrade request (signal) again after this pause. The worker does
+/// not repeat a failed trial.
 const AGAIN_AFTER: Duration = Duration::from_secs(3600);
 /// The interval at which the UpdateConfig's time window is polled, because no watch fires when the window opens.
 const WINDOW_CHECKED_EVERY: Duration = Duration::from_secs(10);
@@ -47,7 +48,7 @@ pub fn newcomers<'a>(facts: &'a Facts, plan: &Plan) -> Vec<&'a String> {
         .collect()
 }
 
-/// Returns true if the Plan runs again.
+/// Reopens a completed Plan if workers have missed the upgrade. Returns true if the Plan now runs again.
 pub fn reopen(facts: &Facts, plan: &Plan, status: &mut Status, decision: &mut Decision<Step>) -> bool {
     if facts.rollout.rolls_back(&plan.upgrade()) {
         status.describe(State::Completed, ROLLED_BACK.to_owned());

@@ -14,7 +14,7 @@ use crate::kubernetes::reconcile::{Describe, Subject, api, until_ok};
 
 const NAMESPACE: &str = "k0s-autopilot";
 const NAME: &str = "k0s-autopilot-controller";
-/// A label with the holder's name as its value. It declares that the holder drains the nodes.
+/// A label on the lease, with the name of the lease's holder as its value. It declares that the holder drains the nodes.
 const DRAINS: &str = "autopilot.k0sproject.io/central-cordoning";
 const LABEL_BYTES_MAX: usize = 63;
 

@@ -23,7 +23,7 @@ use crate::upgrade::signal::Role;
 
 /// Time limit for the cleanup. It is half of the limit of the enclosing step, which must also write the Plan's final state.
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);
-/// The number of machines whose annotation with the removal order is written concurrently.
+/// The order to remove image bundles is written to at most this many machines concurrently.
 const ORDERS_IN_FLIGHT_MAX: usize = 16;
 
 /// Cleans up after a failed Plan. Errors are only logged, because they must not keep the Plan from ending.

@@ -38,10 +38,10 @@ pub fn decide(facts: &Facts, decision: &mut Decision<Step>) {
         .filter(|(_, plan)| stored.as_ref().is_some_and(|status| current(plan, status).is_some()));
     if let Some(reason) = stored.as_ref().and_then(Status::failure) {
         let remedy = if facts.is_from_channel {
-            "the UpdateConfig tries again if no machine has restarted, and otherwise waits for the next release; \
-             to try this release again, delete the Plan"
+            "if no machine has restarted, the UpdateConfig tries again. Otherwise it waits for the next release. To try this \
+             release again, delete the Plan"
         } else {
-            "remove the cause, then change the Plan or its id; to let an UpdateConfig continue, delete the Plan"
+            "remove the cause, then change the Plan or its id. To let an UpdateConfig continue, delete the Plan"
         };
         decision.problem(Subject::error(SUBJECT).remedy(remedy), reason);
     }
@@ -71,7 +71,8 @@ pub fn decide(facts: &Facts, decision: &mut Decision<Step>) {
     }
 }
 
-/// Advances a running Plan. Returns the hold annotations (see `plan::hold`) of the machines whose turn begins.
+/// Advances a running Plan. For each machine whose turn begins, returns the name of the annotation that forbids the machine to
+/// restart before its drain (see `plan::hold`).
 fn advance(
     facts: &Facts,
     (object, plan): (&resource::Plan, &Plan),
@@ -116,13 +117,14 @@ fn advance(
         }
     }
     if status.failure().is_some() {
-        // Keep the Plan running until the signals of all its machines are closed. `end_failure` then sets the final state.
+        // Keep the Plan running until the upgrade requests (signals) of all its machines are closed. `end_failure` then sets the
+        // final state.
         status.state = State::SchedulableWait;
     }
     holds
 }
 
-/// Gives the Plan the state of its failed command when `rollback::cluster` has done its work.
+/// Gives the Plan the state of its failed command, once `rollback::cluster` has finished rolling the machines back.
 fn end_failure(facts: &Facts, plan: &Plan, status: &mut Status) {
     let Facts { fleet, rollout, .. } = facts;
     let is_undecided = rollout.stage == Stage::Running

@@ -51,8 +51,10 @@ impl Origin {
         let name = &self.update_config;
         match window::is_open(strategy.map_or(self.window.as_ref(), window::of)?, now) {
             Ok(true) => None,
-            Ok(false) => Some(format!("the window of the UpdateConfig {name} is closed")),
-            Err(mistake) => Some(format!("the window of the UpdateConfig {name} is invalid: {mistake}")),
+            Ok(false) => Some(format!("the maintenance window of the UpdateConfig {name} is closed")),
+            Err(mistake) => {
+                Some(format!("the maintenance window of the UpdateConfig {name} is invalid: {mistake}"))
+            }
         }
     }
 }

@@ -46,8 +46,8 @@ fn offered(object: resource::Plan) -> Option<Offered> {
     plan.status_in(&object).filter(|status| !status.state.is_final())?;
     for download in plan.commands.iter().flat_map(|command| command.platforms.values()) {
         let source = Source::parse(download.url.trim()).ok()?;
-        // If a file is listed twice, the later entry counts. So put a bundle that is only assumed to be beside a binary first,
-        // and the Plan's own entries last.
+        // If a file is listed twice, the later entry counts. So put the Plan's own entries last. Before them goes the image
+        // bundle that k0s only expects to find next to the binary.
         files.splice(..0, bundles::beside(&source).map(|bundle| (bundle, None)));
         files.push((source, Some(download.sha256.clone()).filter(|sha256| !sha256.trim().is_empty())));
     }

@@ -1,7 +1,8 @@
-//! Allows nodes to read the Plan and the rollout (the ConfigMap `k0s-upgrade`). Nodes check the upgrade requests (signals) and
-//! rollback orders in their annotations against these two objects.
+//! Allows nodes to read the Plan and the rollout (the ConfigMap `k0s-upgrade`). A node uses these two objects to verify the
+//! upgrade requests (signals) and rollback orders in its annotations.
 //!
-//! These RBAC objects belong to no stack, because a leader that runs `+k0s.100` would prune them in the middle of a Plan.
+//! These RBAC objects belong to no stack (directory of manifests), because a leader that runs `+k0s.100` would then delete them in
+//! the middle of a Plan.
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use kube::{Api, Client};

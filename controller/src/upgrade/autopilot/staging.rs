@@ -116,7 +116,8 @@ fn get_files(
             busy.push(id.1);
             continue;
         }
-        // Upstream's agent may restart as soon as it has the binary, so its machine gets the signal only at the machine's turn.
+        // Upstream's agent may restart as soon as it has the binary. So a machine with that agent gets its upgrade request (signal)
+        // only when its turn begins.
         if facts
             .fleet
             .0
@@ -154,7 +155,7 @@ fn get_files(
 }
 
 /// The release of a command's binary. With `forceupdate`, the command's `version` can be anything, so the release is taken from
-/// the machines' signals.
+/// the machines' upgrade requests (signals).
 fn release_of(facts: &Facts, plan: &Plan, at: usize) -> Option<String> {
     let command = Some(&plan.commands[at]).filter(|command| !command.is_airgap)?;
     let signals = facts.machines.values().filter_map(|machine| machine.signal.as_ref());

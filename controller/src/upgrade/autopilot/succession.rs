@@ -75,8 +75,8 @@ fn after_failure(offer: &Offer, cluster: &Cluster, object: &resource::Plan, stat
     let failed = plan.commands.iter().filter_map(|command| Release::parse(&command.version)).max();
     match Some(offer.release).cmp(&failed) {
         Ordering::Greater => Succession::NewRelease,
-        // The channel now offers an older release than the failed one. Accept that only from the Plan's own channel, so that two
-        // channels do not keep replacing each other's Plans.
+        // The channel now offers an older release than the failed one. Accept the older release only from the channel that made the
+        // failed Plan, so that two channels do not keep replacing each other's Plans.
         Ordering::Less
             if origin.as_ref().is_some_and(|origin| origin.update_config == offer.update_config) =>
         {

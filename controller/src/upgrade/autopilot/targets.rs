@@ -15,7 +15,7 @@ use crate::upgrade::fleet::{self, Fleet, Id};
 use crate::upgrade::plan::{Command, Plan};
 use crate::upgrade::signal::Role;
 
-/// The most faulty machines that are named in the description in a command's status.
+/// The description in a command's status names at most this many faulty machines.
 const PROBLEMS_MAX: usize = 10;
 /// The size up to which a Plan's spec, annotations and status may grow. The datastore accepts objects of 1.5 MiB by default. The
 /// rest of that size is left for descriptions and for the metadata that the API server adds.
@@ -37,8 +37,8 @@ pub fn platform(machine: &ObjectMeta) -> String {
 /// Puts the machines into the order of their turns. The machines that the Plan names come first, in the Plan's order. The other
 /// machines follow, sorted by name.
 ///
-/// Among those other machines, the leader comes late, so that it hands the Plan over only once. A witness comes last, because its
-/// trial does not run the new control plane.
+/// Among those other machines, the leader comes late, so that the Plan passes to another leader only once. A witness comes last,
+/// because its trial does not run the new control plane.
 pub fn order(command: &Command, fleet: &Fleet, leader: &str, progress: &mut Progress) {
     let places = |machines: &Option<Machines>| -> BTreeMap<String, usize> {
         let names =
@@ -100,7 +100,7 @@ pub fn enter(discovered: Discovered, command: &Command, progress: &mut Progress,
                 None => (TargetState::SignalMissingNode, Some(format!("there is no {kind} {name}"))),
                 Some(platform) if command.file(&platform).is_none() => (
                     TargetState::SignalMissingPlatform,
-                    Some(format!("the field platforms lacks {platform}, which {name} needs")),
+                    Some(format!("the field `platforms` lacks {platform}, which {name} needs")),
                 ),
                 Some(_) => (TargetState::SignalPending, None),
             };
@@ -114,7 +114,7 @@ pub fn enter(discovered: Discovered, command: &Command, progress: &mut Progress,
     // An image command may match no machine, because a Plan from an update channel has such a command even in a cluster
     // without nodes.
     if !command.is_airgap && targets.controllers.is_empty() && targets.workers.is_empty() {
-        problems.push("the field targets matches no machine".to_owned());
+        problems.push("the field `targets` matches no machine".to_owned());
     }
     if problems.len() > PROBLEMS_MAX {
         let more = problems.split_off(PROBLEMS_MAX).len();
@@ -126,15 +126,15 @@ pub fn enter(discovered: Discovered, command: &Command, progress: &mut Progress,
     *if command.is_airgap { &mut progress.airgapupdate } else { &mut progress.k0supdate } = Some(targets);
 }
 
-/// The reason why the Plan could not be stored with this status, now or after its machines have got their final states.
+/// Returns an error message if the Plan would be too large to store with this status, now or when its machines have their final states.
 pub fn oversize(object: &resource::Plan, status: &Status) -> Option<String> {
     let machines = status.targets().count();
     let growth = machines * ("SignalMissingNode".len() - "SignalPending".len());
     let bytes = json!([object.spec, object.metadata.annotations, status]).to_string().len() + growth;
     (bytes > PLAN_BYTES_MAX).then(|| {
         format!(
-            "the Plan's commands have {machines} targets in total, which need {} KiB, and a Plan can hold {} KiB; \
-             use selectors instead of lists of names, or split the commands or the workers among several Plans",
+            "the Plan's commands have {machines} targets in total, which need {} KiB, but a Plan can hold only {} KiB. Use \
+             selectors instead of lists of names, or split the commands or the workers among several Plans",
             bytes / 1024,
             PLAN_BYTES_MAX / 1024
         )

@@ -26,7 +26,8 @@ enum TurnState {
     Off,
 }
 
-/// Advances the current command. Returns the hold annotations (see `plan::hold`) of the machines whose turn begins.
+/// Advances the current command. For each machine whose turn begins, returns the name of the annotation that forbids the machine
+/// to restart before its drain (see `plan::hold`).
 pub fn advance(
     facts: &Facts,
     (plan, at): (&Plan, usize),
@@ -91,13 +92,13 @@ pub fn advance(
                 notes.extend(for_window.iter().map(|note| format!("{}: {note}", id.1)));
                 continue;
             }
-            // The rollback after another machine's failure must not wait for the next window.
+            // If another machine has failed, the rollback must not wait for the next maintenance window.
             Some((machine, _)) if machine.awaits_window && is_ending => {
                 progress.set(&id, TargetState::SignalPending, &facts.now);
                 continue;
             }
             Some((machine, _)) if machine.awaits_window => TurnState::InFlight(for_window.clone()),
-            // A worker that was skipped, or has failed, starts over with a new signal.
+            // A worker that was skipped, or has failed, starts over with a new upgrade request (signal).
             Some((machine, Some(planned)))
                 if is_pending
                     && !machine.is_open
@@ -152,8 +153,8 @@ pub fn advance(
     holds
 }
 
-/// True if the machine has been told to restart. Also true if it has reported a failure, because its Node may then still look as
-/// if the machine were off.
+/// True if the machine has been told to restart. Also true if the machine has reported a failure, because its Node may then still
+/// look as if the machine were powered off.
 fn has_restarted(machine: &Machine, is_pending: bool) -> bool {
     let phase = machine.signal.as_ref().and_then(Signal::phase);
     !is_pending && !matches!(phase, None | Some(Phase::Downloading | Phase::Cordoning))

@@ -1,6 +1,7 @@
-//! The periodic window of an UpdateConfig. Pure.
+//! The periodic time window in which an UpdateConfig allows upgrades. This module does no I/O.
 //!
-//! `channel` asks the server only inside the window, and `origin` applies the window to the Plans that the UpdateConfig has made.
+//! `channel` asks the update server only inside the window, and `origin` applies the window to the Plans that the UpdateConfig
+//! has made.
 
 use std::time::Duration;
 

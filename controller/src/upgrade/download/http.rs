@@ -43,8 +43,8 @@ pub struct Transfer {
     /// Time without a new byte after which the transfer fails.
     patience: Duration,
     reply: Option<Response>,
-    /// The position in the file of the reply's next byte. `returned` is the position of the first byte that the caller has
-    /// not received yet.
+    /// `read` is the file offset of the next byte that the server's reply will deliver. `returned` is the file offset of the first
+    /// byte that the caller has not received yet.
     read: u64,
     returned: u64,
     has_answered: bool,
@@ -104,7 +104,9 @@ impl Transfer {
         let is_local = is_unchecked && is_loopback(url);
         let policy = redirect::Policy::custom(move |next| {
             match is_unchecked && next.url().scheme() != "https" && !(is_local && is_loopback(next.url())) {
-                true => next.error("the URL redirects to plain HTTP, which needs a sha256"),
+                true => next.error(
+                    "the URL redirects to plain HTTP, and a download over plain HTTP needs a sha256 checksum",
+                ),
                 false => redirect::Policy::limited(REDIRECTS_MAX).redirect(next),
             }
         });
@@ -141,7 +143,7 @@ impl Transfer {
                 Err(failure) => failure,
             };
             if self.is_relayed && !failure.pause.is_zero() {
-                // The controller is still downloading the file. Wait without a time limit, because the controller's download has one.
+                // The controller that relays the file is still downloading it. Wait without a time limit, because that download has its own limit.
                 sleep(failure.pause).await;
                 begun = Instant::now();
                 continue;

@@ -27,7 +27,7 @@ pub struct Before {
     id: String,
     /// The subjects of the problems that kept the machine from being ready.
     problems: Vec<String>,
-    /// The result of `k0s check` before a manual upgrade. For a Plan, that result is stored in the cluster's rollout record.
+    /// The result of `k0s check` before a manual upgrade. For a Plan, that result is stored in the cluster's record of the Plan.
     pub baseline: Option<Baseline>,
 }
 
@@ -44,7 +44,9 @@ impl Before {
             problems.retain(|problem| problem.severity.prevents_readiness() && problem.subject != TRIAL);
             if problems.is_empty() || Instant::now() > end {
                 problems.iter().for_each(|problem| {
-                    tracing::warn!("this existing problem will not count against the new release: {problem}")
+                    tracing::warn!(
+                        "this problem existed before the upgrade, so it will not cause a rollback: {problem}"
+                    )
                 });
                 return Before {
                     problems: problems.into_iter().map(|problem| problem.subject).collect(),
@@ -74,7 +76,7 @@ impl Before {
     pub fn illness(&self, mut status: Status) -> Option<String> {
         let is_explained = status.problems.iter().any(|problem| problem.severity.prevents_readiness());
         status.problems.retain(|problem| self.is_new(problem));
-        // Put the problem that the trial itself reports last, because the trial's check only waits for the other problems to end.
+        // Sort the trial's own problem ("has not passed `k0s check` yet") last, because that check waits until the other problems end.
         status.problems.sort_by_key(|problem| (problem.severity, problem.subject == TRIAL));
         if is_explained && status.problems.is_empty() {
             status.ready = Some(true);

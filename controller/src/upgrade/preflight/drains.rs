@@ -10,7 +10,7 @@ use worker::role::readiness::diagnosis::CHECK_LABEL;
 use crate::kubernetes::reconcile::api;
 use crate::upgrade::trial::probes::readiness;
 
-/// The field selector of the pods that a drain looks at.
+/// The field selector for the pods that a drain considers.
 pub const UNFINISHED: &str = "status.phase!=Succeeded,status.phase!=Failed";
 /// The size limit for the list of pod names in one warning, which must fit into an Event. More pods go into another warning.
 const NAMES_BYTES_MAX: usize = 900;
@@ -56,7 +56,7 @@ pub async fn among(client: &Client, nodes: &[String]) -> kube::Result<BTreeSet<S
     Ok(places.iter().filter(is_drained).map(|place| place.name.clone()).collect())
 }
 
-/// Warnings that name the pods on these nodes that nothing would recreate after their eviction.
+/// Returns warnings about the pods on these nodes that would not be recreated after their eviction.
 pub async fn lost_pods(client: &Client, nodes: &BTreeSet<String>) -> kube::Result<Vec<String>> {
     let fields = match Vec::from_iter(nodes)[..] {
         [] => return Ok(Vec::new()),
@@ -89,7 +89,7 @@ fn warnings(pods: impl Iterator<Item = String>) -> Vec<String> {
         }
     }
     let warning = |list| {
-        format!("a Plan's drain deletes these pods for good, because no controller recreates them: {list}")
+        format!("a Plan's drain deletes these pods permanently, because no controller recreates them: {list}")
     };
     lists.into_iter().map(warning).collect()
 }

@@ -1,7 +1,8 @@
-//! Finds the objects and clients of the APIs that a minor release of Kubernetes removes.
+//! Finds the APIs that a minor release of Kubernetes removes, and the objects and clients that still use them.
 //!
 //! No table of APIs is needed, because an API server's metrics name each deprecated API that was requested, with the release that
-//! removes it. This check never lists a resource that has a stable version, because it would then appear as a client itself.
+//! removes it. This check never lists a resource that has a stable version, because the check itself would then appear in the
+//! metrics as a client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -109,7 +110,7 @@ fn findings(
             }
             (true, None) => continue,
             _ => format!(
-                "{api}, which a client has used since an API server started: \
+                "{api}, which a client has used since the API server's last start: \
                  update that client (the audit log marks its requests with k8s.io/removed-release)"
             ),
         };

@@ -39,14 +39,14 @@ pub fn of_steps(fleet: &Fleet, steps: &[Step]) -> Option<String> {
 fn broken_rule(a: (Role, u32), b: (Role, u32)) -> Option<&'static str> {
     match (a.min(b), a.max(b)) {
         ((Role::Controller, older), (Role::Controller, newer)) if newer - older > 1 => Some(
-            "the version skew of controllers is at most one minor release, so upgrade the older one first",
+            "the allowed version skew of controllers is one minor release, so upgrade the older controller first",
         ),
         ((Role::Controller, server), (Role::Worker, kubelet)) if kubelet > server => Some(
             "the version skew policy allows no worker that is newer than a controller, so upgrade all controllers first",
         ),
         ((Role::Controller, server), (Role::Worker, kubelet)) if server - kubelet > KUBELET_OLDER_MAX => {
             Some(
-                "the version skew of a worker is at most three minor releases, so upgrade or delete that worker first",
+                "the version skew policy allows a worker to be at most three minor releases behind, so upgrade or delete that worker first",
             )
         }
         _ => None,

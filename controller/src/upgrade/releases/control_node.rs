@@ -28,7 +28,7 @@ pub struct Facts {
 
 fn subject() -> Subject {
     Subject::warning("ControlNode")
-        .remedy("if the name is refused, set another name in the environment variable AUTOPILOT_HOSTNAME")
+        .remedy("if the API server refuses the name of the ControlNode, set another name in the environment variable AUTOPILOT_HOSTNAME")
 }
 
 impl OwnControlNode {
@@ -90,7 +90,7 @@ impl Part for OwnControlNode {
             decision.problem(
                 subject,
                 format!(
-                    "{} has the address {other}, which is another controller's, so a Plan cannot distinguish the two controllers",
+                    "another controller, at {other}, also uses the name {}, so a Plan cannot distinguish the two controllers",
                     wanted.name_any()
                 ),
             );
@@ -130,7 +130,7 @@ mod tests {
             (None, true, &["()"]),
             (Some((own.0, "v0")), true, &["()"]),
             (Some(("10.0.0.2", "v1")), false, &["()"]),
-            (Some(("10.0.0.2", "v1")), true, &["has the address 10.0.0.2"]),
+            (Some(("10.0.0.2", "v1")), true, &["another controller, at 10.0.0.2"]),
         ] {
             Decision::of::<OwnControlNode>(Facts {
                 wanted: object(own),

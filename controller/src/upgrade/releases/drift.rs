@@ -1,4 +1,4 @@
-//! Watches the releases of all machines for Autopilot, and reports the machines that differ from the newest controller.
+//! Watches the releases of all machines for Autopilot. Reports each machine whose release differs from the newest controller's.
 
 use std::time::Duration;
 

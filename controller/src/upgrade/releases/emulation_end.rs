@@ -1,4 +1,5 @@
-//! Ends this controller's emulation of the earlier minor release once the cluster has recorded the new one.
+//! Ends this controller's emulation (`--emulated-version`) of the previous minor release of Kubernetes, once the cluster has
+//! recorded the new release.
 //!
 //! Ending the emulation restarts the components, so the controllers take turns, in the order of their addresses.
 
@@ -64,7 +65,9 @@ impl Part for EmulationEnd {
             }))
         };
         turns::wait(&own, PATIENCE, look).await;
-        tracing::info!("all controllers have the new release: restarting the components without emulation");
+        tracing::info!(
+            "all controllers have the new release: restarting the components so that they stop emulating the previous Kubernetes version"
+        );
         cx.emulated.send_replace(None);
         Ok(())
     }

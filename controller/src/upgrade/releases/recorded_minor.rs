@@ -149,7 +149,7 @@ impl Part for RecordedRelease {
             return;
         }
         if let Some(leases) = leases {
-            // Wait for this controller's lease, which the part `controllers` creates.
+            // Wait for this controller's lease, which the reconciliation loop `controllers` creates.
             let Some((name, own)) = leases.iter().find(|(_, lease)| lease.key == own_key) else { return };
             if own.minor != Some(minor) {
                 decision.step(subject, Step::NoteInLease(name.clone()));
@@ -159,11 +159,11 @@ impl Part for RecordedRelease {
                 decision.step(subject.clone(), Step::Forget(lease.clone()));
                 decision.again_after = Some(OTHERS_CHECKED_EVERY);
                 let remedy = format!(
-                    "upgrade that controller, or, if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
+                    "upgrade the controller that has the earlier release. If that controller no longer exists, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
                 );
                 return decision.problem(
                     subject.remedy(remedy),
-                    format!("Kubernetes 1.{minor} is not recorded: a controller has an earlier release"),
+                    format!("Kubernetes 1.{minor} is not recorded as the cluster's version yet, because a controller has an earlier release"),
                 );
             }
         }

@@ -35,7 +35,8 @@ pub enum BeginError {
     Api(#[from] Failure),
 }
 
-/// Checks the rollback, and writes and returns the new rollout. `last` is the stored rollout.
+/// Checks that the rollback is possible. Then writes and returns the new rollout, which is the cluster's record of its last
+/// upgrade. `last` is the rollout that is stored now.
 pub async fn record_rollback(
     prober: &Prober,
     installed: &Installed,
@@ -60,8 +61,8 @@ pub async fn record_rollback(
     Ok(rollout)
 }
 
-/// Builds the rollout record for the rollback of a running Plan. If no Plan runs, the record rolls back the upgrades that
-/// have installed the newest release.
+/// Builds the record that tells the cluster to roll back the running Plan. If no Plan is running, the record asks for a rollback
+/// of the upgrades that installed the newest release.
 fn rollback_record(
     fleet: &Fleet,
     last: &Rollout,
@@ -81,7 +82,10 @@ fn rollback_record(
             next.upgrades.clear();
         }
         for ((role, name), member) in fleet.0.iter().filter(|(_, member)| member.release() == newest) {
-            let stays = format!("{name} has no upgrade to {} that it could roll back", member.standing.runs);
+            let stays = format!(
+                "{name} cannot roll back, because it has no record of an upgrade to {}",
+                member.standing.runs
+            );
             match (member.standing.upgrade.as_str(), role) {
                 ("", Role::Controller) => return Err(BeginError::ControllerStays(stays)),
                 ("", Role::Worker) => tracing::warn!("{stays}"),

@@ -52,11 +52,11 @@ pub struct Facts {
 
 #[derive(Debug)]
 pub enum Step {
-    /// Writes the rollout. If it is too late for a rollback, writes the stage `Ended` instead.
+    /// Writes the rollout (the record of the last upgrade). If it is too late for a rollback, writes the stage `Ended` instead.
     Record(Box<Rollout>),
     /// Orders the machine to roll back the upgrade with this id.
     Order(Id, String),
-    /// Uncordons the nodes that the rollout lists, and removes them from the list.
+    /// Uncordons the nodes that the rollout (the record of the last upgrade) lists, and removes them from that list.
     Uncordon(Box<Rollout>),
 }
 
@@ -87,7 +87,7 @@ impl ClusterRollback {
         rollout.write(&cx.client).await?;
         let upgraded = fleet::named(fleet.upgraded(&rollout).iter().map(|(id, _)| &id.1));
         let (reason, what) = if rollout.stage == Stage::RollingBack {
-            ("GoingBack", "is taken back")
+            ("GoingBack", "is being rolled back")
         } else {
             ("Kept", "stays")
         };
@@ -105,8 +105,8 @@ impl ClusterRollback {
     }
 }
 
-/// Returns the rollout in its next stage, if the stage must change. This is called only after the leader has closed the
-/// upgrade requests (signals) of all machines.
+/// Returns the rollout (the record of the last upgrade) in its next stage, if the stage must change. This is called only after
+/// the leader has closed the upgrade requests (signals) of all machines.
 fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Rollout> {
     let is_running = rollout.stage == Stage::Running;
     let ended = |rollout, reason: String| Rollout { stage: Stage::Ended, reason, ..rollout };
@@ -145,8 +145,9 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
     }
 }
 
-/// Chooses the machine that this controller orders to roll back now: itself, or a witness, which does not run this part. A
-/// witness comes first, because controllers that are back on the previous release might not give the witness an order.
+/// Chooses the machine that this controller orders to roll back now: either itself or a witness. A witness needs such an order
+/// because it does not run this code. It comes first, because controllers that are back on the previous release might not give
+/// it the order.
 fn controller_in_turn<'a>(controllers: Vec<(&'a Id, &'a Member)>, own: &str) -> Option<(&'a Id, &'a Member)> {
     let described = controllers.into_iter().map(|(id, member)| turns::Controller {
         name: (id, member),
@@ -184,7 +185,7 @@ impl Part for ClusterRollback {
                 waited: Duration::ZERO,
             });
         }
-        // Read the rollout before the Plan, so that the Plan is never older than the rollout that it is compared with.
+        // Read the rollout (the record of the last upgrade) before the Plan, so that the Plan is never the older of the two.
         let rollout = Rollout::read(&self.cx.client).await?;
         let object = self.plans.get_opt(resource::NAME).await?;
         let fleet = self.cx.fleet()?;
@@ -213,7 +214,7 @@ impl Part for ClusterRollback {
         }
         if !to_roll_back.is_empty() {
             let names = fleet::named(to_roll_back.iter().map(|(id, _)| &id.1));
-            let remedy = "run `k0s status` on a machine to see what it waits for";
+            let remedy = "run `k0s status` on one of these machines to see what its rollback is waiting for";
             decision.problem(
                 subject.clone().remedy(remedy),
                 format!("the upgrade is being rolled back on {names}"),
@@ -224,7 +225,7 @@ impl Part for ClusterRollback {
         if due.is_empty() || facts.waited > WORKERS_BACK_WITHIN {
             due.extend(controller_in_turn(controllers, &facts.own));
         }
-        // Give powered-off workers their order now. When they are powered on, no controller may be left that can give the order.
+        // Order powered-off workers to roll back now. By the time they are powered on, there may be no controller that can give the order.
         let rolled_back =
             facts.fleet.0.iter().filter(|(_, member)| facts.rollout.rolls_back(&member.standing.upgrade));
         due.extend(rolled_back.filter(|(_, member)| member.is_off));

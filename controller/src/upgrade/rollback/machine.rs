@@ -1,4 +1,4 @@
-//! Puts this machine's previous binary back, and finds out beforehand whether it can run again.
+//! Puts this machine's previous binary back, after checking that this binary can run again.
 
 use worker::host::files::FileError;
 use worker::host::paths::Paths;
@@ -38,14 +38,17 @@ fn put_back(installed: &Installed) -> Result<(), UpgradeError> {
     let previous = installed.previous();
     if !previous.is_file() {
         return Err(UpgradeError::Refused(format!(
-            "there is no previous binary {} to roll back to",
+            "there is no previous binary to roll back to: {} is missing",
             previous.display()
         )));
     }
     remove(&installed.rolled_back())?;
     // Keep the newer binary by a hard link, which needs no space, because the rollback must work on a full disk.
     if let Err(error) = std::fs::hard_link(&installed.0, installed.rolled_back()) {
-        tracing::warn!("the newer binary is not kept as {}: {error}", installed.rolled_back().display());
+        tracing::warn!(
+            "cannot keep a copy of the newer binary as {}: {error}",
+            installed.rolled_back().display()
+        );
     }
     Ok(rename(&previous, &installed.0)?)
 }
@@ -61,7 +64,7 @@ async fn skew(paths: &Paths) -> Option<String> {
     let UpgradeRecord { from, installed, .. } = UpgradeRecord::read(paths).ok()??;
     if let Some(target) = Moves::in_use(paths) {
         return Some(format!(
-            "{from} might not know that the datastore was moved: {}; then restart k0s",
+            "the previous release {from} might not know that the datastore was moved: {}; then restart k0s",
             target.remedy()
         ));
     }

@@ -29,7 +29,8 @@ use crate::operation::rollout::SYSTEM;
 use crate::os::failure_log::FailureLog;
 use crate::plan::emulation::Served;
 
-/// The time limit of a first check, and the longer limit of repeated checks, for slow machines. Each node adds a second.
+/// The time limit of a first check, and the longer limit that repeated checks get in case the machines are slow. Each node adds
+/// a second to the limit.
 pub const FIRST_WITHIN: Duration = Duration::from_secs(60);
 pub const FURTHER_WITHIN: Duration = Duration::from_secs(150);
 /// The maximum number of nodes that run test pods when a controller's new release is judged.
@@ -37,7 +38,7 @@ const NODES_MAX: usize = 5;
 /// One check covers at most this many nodes, because it holds the nodes and their test pods in memory. A larger cluster is
 /// checked in several batches.
 const BATCH_NODES: usize = 100;
-/// Limits the stored failures, because a baseline must fit into a ConfigMap.
+/// The maximum number of stored failures. The result of the check before an upgrade (the baseline) must fit into a ConfigMap.
 const FAILURES_MAX: usize = 1000;
 const CAUSE_BYTES_MAX: usize = 400;
 const OTHER_ADD_ONS: [&str; 3] = ["calico-kube-controllers", "konnectivity-agent", "metrics-server"];
@@ -89,7 +90,7 @@ impl Prober {
         Ok(api_client::admin(&self.paths, &self.config.spec.api).map_err(|error| with_causes(&error))?)
     }
 
-    /// Runs the check on all nodes for a baseline.
+    /// Runs the check on all nodes before an upgrade. The result is the baseline, with which later checks are compared.
     pub async fn baseline(&self) -> Baseline {
         let nodes = self.nodes().await.unwrap_or_default();
         let (present, absent): (Vec<_>, Vec<_>) =
@@ -152,7 +153,8 @@ impl Prober {
         baseline: Option<Baseline>,
         limit: Duration,
     ) -> Result<Vec<Failed>, Failure> {
-        // A judged worker's failure counts whichever other node it involves, because the check pairs the worker with any ready node.
+        // When a worker is checked, each failure counts, no matter which other node is involved. The reason is that the check pairs the
+        // worker with an arbitrary ready node.
         let nodes = if matches!(scope, Scope::Worker(_)) { BTreeMap::new() } else { self.nodes().await? };
         let add_ons = self.add_ons().await?;
         let is_fit = |name: &String| match &baseline {
@@ -168,7 +170,10 @@ impl Prober {
         if chosen.is_empty()
             && baseline.iter().flat_map(|known| &known.nodes).any(|node| nodes.contains_key(node))
         {
-            return Ok(vec![Failed::of_cluster(Probe::Check, "no node answers any more")]);
+            return Ok(vec![Failed::of_cluster(
+                Probe::Check,
+                "none of the nodes that worked before the upgrade is responding",
+            )]);
         }
         unfit.retain(|node| !chosen.contains(node));
         let counts = move |failed: &Failed| {
@@ -259,7 +264,7 @@ impl Prober {
         Ok(urls.into_values().zip(served).collect())
     }
 
-    /// If all controllers have a new minor release, waits until they have restarted without emulation.
+    /// If all controllers have a new minor release, waits until they have restarted and no longer emulate the previous release.
     pub async fn await_end_of_emulation(&self, within: Duration) {
         let has_ended = |servers: BTreeMap<String, Option<Served>>| {
             let Some(all) = servers.into_values().collect::<Option<Vec<_>>>() else { return false };

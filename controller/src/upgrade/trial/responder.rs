@@ -42,8 +42,8 @@ impl Part for NodeChecks {
         self.requests.read()
     }
 
-    /// The steps do not call `edition`, so a changed request does not cancel the running check. A node that keeps changing its
-    /// request therefore still gets only one check at a time.
+    /// The steps set no `edition`, the value whose change cancels a running step. So a changed request does not cancel the running
+    /// check, and a node that keeps changing its request still gets only one check at a time.
     fn decide(requests: Self::Facts, decision: &mut Decision<Self::Step>) {
         for request in requests {
             decision.step(Subject::warning(SUBJECT).key(&request.0), request);

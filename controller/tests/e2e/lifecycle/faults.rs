@@ -1,8 +1,8 @@
-//! Makes each step of an operation fail in turn, follows the advice of the messages, and checks that the cluster recovers.
+//! Makes each step of an operation fail in turn, follows the advice in the error messages, and checks that the cluster recovers.
 //!
 //! `os/fault.rs` in the product marks the steps, and makes each step fail once, either by killing the process or by returning an error. A
-//! test therefore repeats its operation until no step fails any more. Meanwhile it restarts every k0s that exits, as a service manager
-//! does.
+//! test therefore repeats its operation until no step fails any more. While the operation runs, the test restarts every k0s that exits,
+//! as a service manager does.
 
 pub mod moves;
 pub mod restores;

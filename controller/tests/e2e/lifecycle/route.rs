@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 const CONTROLLERS_MAX: usize = 3;
 const WITNESSES_MAX: usize = 2;
 pub const MACHINES_MAX: usize = CONTROLLERS_MAX + WITNESSES_MAX;
-/// A walk of this length takes about half an hour.
+/// The maximum number of steps in a walk (a sequence of operations). A walk of this length takes about half an hour.
 const STEPS_MAX: usize = 24;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -196,8 +196,9 @@ fn pairs() -> BTreeMap<Pair, usize> {
     pairs
 }
 
-/// Returns walks that together contain every ordered pair of operations. A pair with a refused step counts as covered only if no
-/// state of the cluster would let more of its steps run. The walks do not depend on the seed, so they can run on different days.
+/// Returns walks (sequences of operations) that together contain every ordered pair of operations. A pair with a refused step must
+/// appear in a state of the cluster in which as many of its steps as possible are carried out. The walks do not depend on the seed, so
+/// they can run on different days.
 pub fn covering() -> Vec<Vec<Step>> {
     let mut missing = pairs();
     let mut walks = Vec::new();
@@ -227,7 +228,7 @@ fn way_to_a_pair(last: Option<Step>, missing: &BTreeMap<Pair, usize>) -> Vec<Ste
         let way: Vec<Step> = ways.pop_front().expect("every shape can be reached from every other");
         let previous = way.last().copied().or(last);
         let mut steps = previous.map_or(START, |previous| previous.after).steps();
-        // Prefer operations that begin many uncovered pairs, so that the walk rarely reaches an operation whose pairs are all covered.
+        // Prefer operations that come first in many uncovered pairs. The sequence then rarely ends at an operation whose pairs are all covered.
         steps.sort_by_key(|step| std::cmp::Reverse(missing_after(step.operation)));
         for step in steps {
             let longer = [&way[..], &[step]].concat();

@@ -47,7 +47,7 @@ pub struct Site {
     pub machines: BTreeMap<usize, Machine>,
     /// `spec.storage` of all machines.
     pub storage: Value,
-    /// The database servers that moves have used. They are dropped after the machines.
+    /// The database servers that moves to another storage have used. They are dropped after the machines.
     pub databases: Vec<Database>,
     /// True while a rotation of the CAs waits for `drop-old`.
     pub is_rotating: bool,
@@ -196,7 +196,7 @@ impl Site {
         }
     }
 
-    /// The values of all lines of `k0s status` with this name.
+    /// Returns the values of all lines in the output of `k0s status` that have the label `name`.
     pub fn status(&self, machine: usize, name: &str) -> Vec<String> {
         let output = self.node(machine).command(&["status"]).output().unwrap();
         let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(": ")?.to_owned());
@@ -218,7 +218,7 @@ impl Site {
         }
     }
 
-    /// Runs a k0s command. Returns its standard output if it succeeds, and otherwise all that it printed as the error.
+    /// Runs a k0s command. Returns its standard output if it succeeds. Otherwise returns an error with everything that it printed.
     pub fn try_k0s(&self, machine: usize, arguments: &[&str]) -> Result<String, String> {
         result_of(&self.command(machine, arguments).output().unwrap())
     }

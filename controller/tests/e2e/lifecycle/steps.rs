@@ -78,7 +78,7 @@ fn attempt(site: &mut Site, step: &Step, earlier: &Checkpoint) -> Outcome {
         Operation::Leave => return leave(site, step),
         Operation::Upgrade => return upgrade(site),
         Operation::RollBack => return roll_back(site),
-        // A refused move does not change the storage, so `step.after` does not name the storage to which the move should have led.
+        // A refused move does not change the storage, so `step.after` does not say which storage the move was meant to go to.
         Operation::Move if step.refusal.is_some() => {
             return move_to(site, step.before.storage, Storage::Postgres);
         }

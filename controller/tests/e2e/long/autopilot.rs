@@ -141,7 +141,7 @@ fn in_tags(release: &str) -> String {
     format!("-{}-", release.split_once('+').unwrap().1)
 }
 
-/// Writes a bundle with the current images, renamed to the image names that the release `old` expects.
+/// Writes an image bundle with the current images, under the names that the release `old` expects.
 fn bundle_of_release(old: &Path, file: &Path) {
     let release = version(old);
     // The images of `+k0s.100` have the k0s project's names. Later releases put their number into the tag.

@@ -1,5 +1,5 @@
-//! Three controllers back up to a real S3 server. Meanwhile the bucket has an outage, the uploading controller is lost, and the keys
-//! are rotated.
+//! Three controllers back up to a real S3 server. During the backups, the bucket has an outage, the uploading controller is lost, and
+//! the keys are rotated.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -33,8 +33,8 @@ const PUBLISH: &str = r#"
 "#;
 const SETTINGS: &str = "ip -brief address; ip route; cat /proc/sys/net/ipv4/ip_forward";
 
-/// Stores each image of a bundle below `root`, at the paths that a registry serves. An image gets the name from `names` whose last
-/// path component is the same as the image's.
+/// Stores each image of a bundle below `root`, at the paths that a registry serves. Each image is stored under one of `names`: the
+/// name that ends with the same path component as the image's own name.
 fn push(root: &Path, bundle: &str, names: &[String]) {
     run(Command::new("tar").arg("-xf").arg(bin_dir().join(bundle)).current_dir(root));
     let index: Value = serde_json::from_slice(&fs::read(root.join("index.json")).unwrap()).unwrap();

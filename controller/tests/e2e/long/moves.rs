@@ -17,7 +17,7 @@ use crate::moves::history::History;
 use crate::moves::{RAFT, by_socket, command, move_to, upstream};
 
 const KILLS: usize = 20;
-/// The kill points: a line of the leader's log, and the longest delay in milliseconds between that line and the kill.
+/// The points at which a process is killed. Each is a line of the leader's log, and the longest delay in milliseconds after that line.
 const MOMENTS: [(&str, u64); 6] = [
     ("moving the datastore to", 500),
     ("opening the new store", 1000),

@@ -44,7 +44,8 @@ fn failed_backups_fail_the_check_but_not_an_upgrade_from_the_last_release() {
 
     upgrade(first, &k0s());
     assert!(machines_without_backups(first, "failed").contains(&json!("controller-1")));
-    // The previous release judges upgraded workers with the same code as its `k0s check`, so that check must only warn.
+    // The previous release uses the code of its `k0s check` to decide whether an upgraded worker is healthy. That check must therefore
+    // report the new problem only as a warning.
     until("the last release to read the problem", || {
         machines_without_backups(second, "warning").contains(&json!("controller-1")).then_some(())
     });

@@ -15,7 +15,7 @@ use testkit::wait::until;
 use crate::programs::field;
 use crate::{charts, scheduled};
 
-/// Go packages register this feature gate and these metrics in every program of the combined executable.
+/// Go packages register this feature gate and these metrics in every program of our combined Kubernetes executable.
 /// `docs/reference/upstream-programs.md` lists them.
 const FOREIGN_GATE: &str = "ControllerManagerReleaseLeaderElectionLockOnExit";
 const FOREIGN_METRICS: [&str; 4] =

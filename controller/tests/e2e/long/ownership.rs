@@ -68,7 +68,7 @@ fn a_restore_with_outdated_files_deletes_no_object_and_resumes_no_plan() {
     // Simulate a target disk that is unmounted and mounted again. No change may be lost.
     fs::rename(&target, &away).unwrap();
     add_manifest(&original, "new");
-    until_status(&original, "it lacks what this cluster has written");
+    until_status(&original, "lacks the backups that this cluster has written");
     fs::remove_dir_all(&target).ok();
     fs::rename(&away, &target).unwrap();
 
@@ -98,7 +98,7 @@ fn a_restore_with_outdated_files_deletes_no_object_and_resumes_no_plan() {
     for sign in [
         "would delete ConfigMap default/new",
         "would uninstall k0s-addon-chart-db",
-        "the cluster was restored while it ran",
+        "the cluster was restored from a backup that was taken during this operation",
     ] {
         until_status(&restored, sign);
     }

@@ -16,14 +16,15 @@ use crate::scheduled::{config_maps, saved};
 
 const ROUNDS: usize = 5;
 const CHANGES_OF_ROUND: usize = 6;
-/// The continuous backup collects changes for less than this time before it saves them, so a kill can hit any of its steps.
+/// The continuous backup collects changes for less than this time before it saves them. A kill at a random moment within this time can
+/// therefore hit any step of the backup.
 const KILL_WITHIN_MILLISECONDS: u64 = 3_500;
 const RESTORES: usize = 5;
 
 /// The ConfigMaps after one write.
 struct Step {
     began: Timestamp,
-    /// A time at which the backup target is known to have had this write.
+    /// A time by which this write is known to have reached the backup target.
     saved_by: Option<Timestamp>,
     objects: BTreeMap<String, String>,
 }

@@ -21,6 +21,6 @@ fn the_requests_for_each_worker_do_not_grow_with_the_cluster() {
         }
         ["join", "Plan", "rotation"].map(|activity| for_each(&costs[activity], size))
     });
-    // Allow one more request per worker, because a factor alone is too strict for activities that need almost no requests.
+    // Allow one extra request per worker, because the factor of 1.5 alone is too strict for activities that need almost no requests.
     assert!(small.iter().zip(large).all(|(small, large)| large <= 1.5 * small + 1.0), "{small:?} {large:?}");
 }

@@ -196,7 +196,7 @@ fn undo_restores_crds_owners_volumes_and_the_largest_objects() {
             .unwrap();
     assert!(
         error.contains("volume lost was not retained")
-            && error.ends_with("Error: objects that are not as they were: 1\n"),
+            && error.ends_with("Error: objects that could not be put back: 1\n"),
         "{error}"
     );
     cluster.kubectl(&["api-resources"]);

@@ -84,7 +84,8 @@ pub fn etcd(machine: &Cluster, further: &str) -> Command {
     command
 }
 
-/// Returns the cluster to etcd with the commands that the export prints. Our k0s stands in for upstream's, and runs the same etcd.
+/// Returns the cluster to etcd with the commands that the export of the datastore prints. Our k0s stands in for upstream's k0s, and
+/// runs the same etcd.
 pub fn go_back(machines: &mut [Cluster]) {
     let (before, file) = (stored(&machines[0]), machines[0].dir().join("export.db"));
     let printed = machines[0].k0s(&["datastore", "export", file.to_str().unwrap()]);

@@ -31,7 +31,7 @@ const REMOVED: &[u8] = b"removed";
 /// A bucket's records in order.
 pub(super) type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The state of a store other than its keys.
+/// Everything in a snapshot except the keys and their revisions: leases, users, members and so on.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Image {
     pub meta: Meta,
@@ -136,7 +136,7 @@ pub struct Member {
 }
 
 impl Image {
-    /// Encodes the image's buckets. Empty buckets are included, because etcd expects them to exist.
+    /// Encodes the buckets that hold these fields. Empty buckets are included, because etcd expects them to exist.
     pub(super) fn buckets(&self) -> BTreeMap<&'static str, Bucket> {
         BTreeMap::from([
             (ALARM, self.alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect()),
@@ -160,7 +160,7 @@ impl Image {
         ])
     }
 
-    /// Adds a record from any bucket except `key` to the image.
+    /// Reads a record from any bucket except `key` into the matching field.
     pub(super) fn take(&mut self, bucket: &str, key: &[u8], value: &[u8]) -> Result<(), RecordFault> {
         match bucket {
             ALARM => self.alarms.push(AlarmMember::decode(key)?),

@@ -30,7 +30,7 @@ pub enum RecordFault {
     Length { actual: usize, expected: usize },
     #[error("a revision key of {actual} bytes, expected {PLAIN_LEN} or {MARKED_LEN}")]
     KeyLength { actual: usize },
-    #[error("a revision key without '_' after 8 bytes or with an unknown mark")]
+    #[error("the revision key has no '_' after its first 8 bytes, or ends with an unknown marker")]
     KeyForm,
     #[error("negative revision {main}, {sub}")]
     Negative { main: i64, sub: i64 },
@@ -38,11 +38,11 @@ pub enum RecordFault {
     MemberId,
     #[error("not UTF-8")]
     Text,
-    #[error("the value belongs to {0}")]
+    #[error("the value does not match its key: it belongs to {0}")]
     OtherName(String),
-    #[error("not the protobuf message expected")]
+    #[error("not the expected protobuf message")]
     Protobuf(#[from] prost::DecodeError),
-    #[error("not the JSON expected")]
+    #[error("not the expected JSON")]
     Json(#[from] serde_json::Error),
 }
 
@@ -80,8 +80,8 @@ impl RecordKey {
     }
 }
 
-/// The fields of a protobuf `KeyValue` that determine its encoded length. A snapshot planner needs only these fields, and the
-/// store's index knows them without loading the value.
+/// The fields of a protobuf `KeyValue` that determine its encoded length. These fields are enough to compute the layout of a
+/// snapshot, and the store's index knows them without loading the value.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeyValueLen {
     pub key_len: usize,
@@ -105,7 +105,7 @@ impl KeyValueLen {
             + number(self.lease)
     }
 
-    /// Appends the record with zeros in place of its value. Returns the range of `buffer` that the value belongs in.
+    /// Appends the record with zeros in place of its value. Returns the range of `buffer` into which the value must be copied.
     pub fn encode_around(&self, key: &[u8], buffer: &mut BytesMut) -> Range<usize> {
         let mut place = 0..0;
         self.encode(key, buffer, |buffer| {

@@ -1,7 +1,8 @@
-//! A snapshot: an [`Image`] and the revision records, written to a stream or read from a file.
+//! Writes a snapshot to a stream, or reads it from a file. A snapshot consists of the revision records and an [`Image`], which holds
+//! everything else.
 //!
 //! Writing takes two passes. First call `SnapshotPlanner::new(&image)`, then [`SnapshotPlanner::record`] for each record in
-//! revision order, then `finish`. Then do the same with a [`SnapshotWriter`] and the records themselves. The image is encoded
+//! revision order, then `finish`. Then do the same with a [`SnapshotWriter`] and the records themselves. The `Image` is encoded
 //! once, in the planner, so it may change between the passes. The records must not change. etcd's stream consists of the file,
 //! followed by the file's digest in a separate message.
 //!
@@ -24,7 +25,7 @@ const IMAGE_BYTES_MAX: usize = 512 << 20;
 
 /// The first pass over a store, which computes the layout of the snapshot from the lengths of the records.
 ///
-/// This type and those below do not implement `Debug`, because the image contains password hashes.
+/// This type and those below do not implement `Debug`, because they hold password hashes.
 pub struct SnapshotPlanner {
     planner: Planner,
     buckets: BTreeMap<&'static str, ImageBucket>,
@@ -38,7 +39,7 @@ pub struct SnapshotPlan {
 
 impl SnapshotPlanner {
     /// # Errors
-    /// A name or a value of the image is longer than bbolt allows, or empty.
+    /// A name or a value in `image` is empty, or is longer than bbolt allows.
     pub fn new(image: &Image) -> Result<Self, WriteError> {
         let (mut planner, buckets) = (Planner::new(), image.buckets());
         for (name, bucket) in buckets.range(..KEY) {
@@ -96,7 +97,7 @@ impl<W: Write> SnapshotWriter<W> {
     /// Adds a revision record; `value` is its protobuf `KeyValue`.
     ///
     /// # Errors
-    /// If the record is out of order or differs from the plan, or the output fails.
+    /// If the record is out of order or differs from the first pass, or the output fails.
     pub fn record(&mut self, key: RecordKey, value: &[u8]) -> Result<(), WriteError> {
         self.writer.record(key.encode(&mut [0; MARKED_LEN]), value)
     }
@@ -109,7 +110,7 @@ impl<W: Write> SnapshotWriter<W> {
     /// Completes the database file. The output is not flushed.
     ///
     /// # Errors
-    /// If the records differ from the plan, or the output fails.
+    /// If the records differ from those of the first pass, or the output fails.
     pub fn finish(mut self) -> Result<W, WriteError> {
         for (name, bucket) in self.buckets.range(KEY..) {
             write_bucket(&mut self.writer, name, bucket)?;
@@ -163,7 +164,7 @@ pub struct SnapshotReader<S> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RevisionRecord<'a> {
     pub key: RecordKey,
-    /// This is empty in the record that `etcdutl snapshot restore --bump-revision` adds, which only raises the revision.
+    /// The value is empty in the record that `etcdutl snapshot restore --bump-revision` adds. That record only raises the revision.
     pub value: &'a [u8],
 }
 

@@ -22,7 +22,7 @@ const COMPACT_ROW: &[u8] = b"compact_rev_key";
 /// Name under which kine stores the key that kube-apiserver calls `compact_rev_key`. The stored value is `version|value`.
 const APISERVER_KEY: &[u8] = b"compact_rev_key_apiserver";
 
-/// The reason why the Go kine cannot have written this table.
+/// The reason why this table is not a valid table of the Go kine.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsound {
     #[error("row {0} of table kine has no name or is out of order")]
@@ -112,7 +112,8 @@ impl Lives {
         }))
     }
 
-    /// Notes that history is missing: this change replaces an earlier row of its key that is neither in the table nor compacted.
+    /// Notes that history is missing. This change replaces an earlier row of its key. That row is not in the table, although
+    /// compaction should have kept it.
     fn miss(&mut self, change: &KineRow) {
         let before = self.keys.get(&change.name).map_or(0, |life| life.mod_revision);
         if !change.created && change.prev_revision > before.max(self.whole_since) {

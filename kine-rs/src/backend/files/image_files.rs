@@ -1,4 +1,4 @@
-//! The two files for images (copies) of the index: the image in use, and the next image while it is being written.
+//! The two files for index images (saved copies of the key index): the image in use, and the next image while it is being written.
 //!
 //! Once an image is durable, the store records the image's random id ("names" the image). So a file cannot be mistaken for an
 //! older or newer image, whichever of the two file names it has.
@@ -15,11 +15,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// No image is written if less space than this would be left on the file system, because rows need the space more.
+/// No copy of the index is saved if less space than this would be left on the file system, because rows need the space more.
 const SPACE_KEPT_BYTES: u64 = 256 << 20;
 
-/// `current` is the file of the image in use. `new` is the file of the next image. That image is either being written, or the
-/// store has just recorded its id and it is about to replace `current`.
+/// `current` is the file of the saved index that is in use. `new` is the file of the next saved index. That file is either being
+/// written, or is about to replace `current` because the store has just recorded its id.
 #[derive(Clone, Debug)]
 pub struct ImageFiles {
     current: PathBuf,
@@ -34,7 +34,7 @@ impl ImageFiles {
         ImageFiles { current, new, fsync }
     }
 
-    /// Reads the image with this id. Returns `None` if neither file exists.
+    /// Reads the saved index with this id. Returns `None` if neither file exists.
     pub fn read(&self, id: ImageId) -> Result<Option<State>, ImageError> {
         let mut why = None;
         for path in [&self.current, &self.new] {
@@ -59,11 +59,11 @@ impl ImageFiles {
         &self.current
     }
 
-    /// Removes an unfinished image, and also the current image unless it was `used`.
+    /// Removes an unfinished copy of the index, and also the current copy unless it was `used`.
     pub fn tidy(&self, used: bool) {
         for path in [&self.new, &self.current].into_iter().take(if used { 1 } else { 2 }) {
             if let Err(error) = remove(path) {
-                tracing::warn!(file = %path.display(), %error, "failed to remove an unused image of the index");
+                tracing::warn!(file = %path.display(), %error, "failed to remove an unused saved copy of the key index");
             }
         }
     }
@@ -81,7 +81,7 @@ impl ImageStore for ImageFiles {
         written.map(|()| id).map_err(named)
     }
 
-    /// The rename needs no sync, because a start looks for the image under both names.
+    /// The rename needs no sync, because a start looks for the saved index under both names.
     fn adopt(&mut self) -> io::Result<()> {
         std::fs::rename(&self.new, &self.current)
     }
@@ -106,7 +106,7 @@ impl ImageFiles {
 }
 
 /// A writer that sends each part to the disk before it accepts the next part. Otherwise a commit that has to wait for the
-/// file system's journal would wait for the whole image.
+/// file system's journal would wait until the whole index is written.
 struct Paced<'a> {
     file: File,
     len: u64,

@@ -1,4 +1,5 @@
-//! Updates a state that was read from an index image, by applying the store's records and the rows written after the image.
+//! Updates a state that was read from a saved copy of the key index. It applies the store's records, and the rows that were
+//! written after that copy.
 
 use crate::batch::{Batch, Record, Row, Version};
 use crate::mvcc::State;
@@ -8,8 +9,8 @@ use bytes::Bytes;
 /// The number of rows that are applied to the state at a time.
 const ROWS_MAX: Threshold = Threshold::new(4096, 4);
 
-/// The image and the later rows together leave a gap in a key's history. Only rebuilding the state from all rows shows
-/// whether the image or the rows are at fault.
+/// The saved index and the later rows together leave a gap in a key's history. Only rebuilding the state from all rows shows
+/// whether the saved index or the rows are at fault.
 #[derive(Debug, thiserror::Error)]
 #[error("the history of a key has a gap before revision {0}")]
 pub struct Gap(i64);
@@ -21,7 +22,7 @@ pub struct Replay {
 
 impl Replay {
     pub fn new(mut state: State, records: &[Record]) -> Self {
-        // Apply the records first, because keys are attached to the leases among them.
+        // Apply the records first, because they include the leases to which keys are attached.
         records.iter().for_each(|record| state.assign(record));
         Replay { state, batch: Batch::default() }
     }

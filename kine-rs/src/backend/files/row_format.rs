@@ -95,7 +95,7 @@ enum Kind {
 pub enum Record<'a> {
     Row(RowRef<'a>),
     Stored(StoredRecord),
-    /// The id of the index image that matches the rows.
+    /// The id of the index image (the saved copy of the key index) that matches the rows.
     Image(ImageId),
     Commit(Commit),
 }
@@ -222,7 +222,7 @@ pub struct Trailer {
     /// End of the records, where the table begins.
     pub records_end: u64,
     pub commit: Commit,
-    /// This file replaces the files whose sequence numbers go up to this number.
+    /// This file replaces other row files, up to and including the file with this sequence number.
     pub replaces: u64,
     /// Revision of the first row, or 0 if the file has no rows.
     pub first_revision: i64,

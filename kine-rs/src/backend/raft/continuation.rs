@@ -1,4 +1,4 @@
-//! Begins the raft log of a lone member that continues another store: a SQLite database, or a real etcd.
+//! Creates the raft log for a lone member that takes over the data of another store: a SQLite database, or a real etcd.
 //!
 //! Invariant: clients see the same cluster id and member id as before, and neither the term nor the index decreases. This runs
 //! before the member's first start. All other groups are founded by `raftstore` itself.

@@ -30,8 +30,8 @@ pub enum DataDirError {
     #[error("cannot read {path}: {error}")]
     Read { path: PathBuf, error: io::Error },
     #[error(
-        "two stores are side by side, and neither was changed: the SQLite database {database}, and a raft member's data in {rows} and {log}. To \
-         continue with the raft data, move the database away, with its -wal file; to continue with the database, move both directories away"
+        "two stores are side by side: the SQLite database {database}, and a raft member's data in {rows} and {log}. Neither was changed. To \
+         continue with the raft data, move the database and its -wal file away. To continue with the database, move both directories away"
     )]
     TwoStores { database: PathBuf, rows: PathBuf, log: PathBuf },
     #[error(
@@ -40,8 +40,8 @@ pub enum DataDirError {
     )]
     LogMissing { rows: PathBuf, log: PathBuf },
     #[error(
-        "{log} is marked to join a cluster, which would replace the data in {data}: to join, move {data} away; to continue with that \
-         data, move {log} away"
+        "the raft log {log} is marked to join a cluster, but joining would replace the data in {data}. To join, move {data} away. To \
+         keep using that data, move {log} away"
     )]
     JoiningWithData { data: PathBuf, log: PathBuf },
 }
@@ -91,8 +91,8 @@ impl DataDirState {
     }
 }
 
-/// The path to which a conversion to SQLite renames the member's log directory. That rename commits the conversion, and the
-/// renamed directory exists until the conversion has finished.
+/// The path that the member's log directory is renamed to during a conversion to SQLite. That rename commits the conversion, and
+/// the renamed directory exists until the conversion has finished.
 pub(crate) fn unfinished_log(member: &RaftOptions) -> PathBuf {
     beside(&member.log_dir, ".converted")
 }

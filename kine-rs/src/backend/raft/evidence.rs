@@ -26,7 +26,7 @@ pub fn keep(database: &Path) {
     match link() {
         Ok(()) => tracing::warn!(
             kept = %kept.display(),
-            "the data of this member differed from the majority's, and is replaced; check this machine's memory and disk"
+            "the data of this member differed from the majority's, and is being replaced. Check this machine's memory and disk"
         ),
         Err(error) => {
             tracing::warn!(dir = %kept.display(), %error, "cannot keep a copy of the data that differed from the majority's")

@@ -48,10 +48,10 @@ pub enum OpenError {
     DataDir(#[from] DataDirError),
     #[error("cannot write the raft log in {dir}: {error}")]
     Founding { dir: PathBuf, error: io::Error },
-    #[error("{0} contains data, which joining a cluster would replace: move it away to join")]
+    #[error("{0} contains data, which joining a cluster would replace: to join, move that data away")]
     JoinWithData(PathBuf),
     #[error(
-        "{0} is missing or empty, and no other member has its data: bring it back (is its disk mounted?), or restore a backup"
+        "{0} is missing or empty, and no other member has its data: put the directory back (is its disk mounted?), or restore a backup"
     )]
     RowsMissing(PathBuf),
     #[error("cannot listen on {url} for the other members: {error}")]
@@ -251,7 +251,7 @@ fn open_rows(
         Ok(opened)
             if is_lost || opened.state.index < log.forgotten() || rowfiles::is_set_aside(&rows.dir) =>
         {
-            Some(format!("{} lacks a part of the data", rows.dir.display()))
+            Some(format!("some of the data in {} is missing", rows.dir.display()))
         }
         Ok(opened) => log.damage(applied(&opened.state)),
         Err(_) => None,

@@ -19,7 +19,7 @@ const LEARNERS_MAX: usize = 1;
 pub struct Options {
     /// Directory of the log.
     pub log_dir: PathBuf,
-    /// Path of the SQLite database that this member had before it was replicated. The directory of row files is beside this path.
+    /// Path of the SQLite database that this member used before it ran on raft. The directory of row files is beside this path.
     pub database: PathBuf,
     /// True if the row files are synced. The log is always synced.
     pub fsync: bool,
@@ -40,7 +40,7 @@ pub struct Options {
     pub election: Duration,
     /// The maximum number of learners that the group may have at a time.
     pub learners_max: usize,
-    /// Time for which a quorum must have been connected before a member is added or removed, see
+    /// A member is added or removed only after a quorum has been connected for this long. See
     /// [`raftstore::Config::connected_for`].
     pub connected_for: Option<Duration>,
     /// Notified when this member is removed from the group. If it is `None`, the process exits instead.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-/// A turn that takes longer than this counts as hung, even if it uses CPU time.
+/// A turn (one pass of the driver's loop) that takes longer than this counts as hung, even if it uses CPU time.
 const TURN_MAX: Duration = Duration::from_secs(60);
 /// The driver is woken after this many calls of `Pulse::works` without progress, because it may only be idle.
 const QUIET_QUESTIONS: u32 = 3;
@@ -18,7 +18,7 @@ const QUIET_QUESTIONS: u32 = 3;
 #[derive(Default)]
 pub struct Pulse {
     turns: AtomicU64,
-    /// The CPU-time clock of the driver's thread. It is set at the first turn.
+    /// The CPU-time clock of the driver's thread. It is set in the first pass of the driver's loop.
     clock: OnceLock<Option<libc::clockid_t>>,
     is_away: AtomicBool,
     seen: Mutex<Option<Seen>>,
@@ -32,7 +32,7 @@ struct Seen {
 }
 
 impl Pulse {
-    /// Called by the driver at each turn.
+    /// Called by the driver in each pass of its loop.
     pub fn turn(&self) {
         self.clock.get_or_init(clock_of_this_thread);
         self.turns.fetch_add(1, Ordering::Relaxed);
@@ -78,8 +78,8 @@ pub struct Pings {
 }
 
 impl Pings {
-    /// Returns false while a ping is pending, except before the first answer to any ping. If no ping is pending, sends a new ping
-    /// every few calls.
+    /// Returns false while a ping is waiting for its answer. Until the first ping has been answered, the result is always true. If no
+    /// ping is waiting, sends a new ping every few calls.
     pub fn are_answered(&self, serve: impl FnOnce(PeerRequest)) -> bool {
         if Arc::strong_count(&self.has_answered) > 1 {
             return !self.has_answered.load(Ordering::Relaxed);

@@ -42,7 +42,8 @@ pub struct Options {
     pub dir: PathBuf,
     /// Turn this off only in tests: without fsync, a power cut can lose rows that the log has already purged.
     pub fsync: bool,
-    /// Size at which a file is complete and the next file begins. The copy of the store's records at the file's start is not counted.
+    /// Size at which a file is complete and the next file begins. Each file starts with a copy of the store's records, such as
+    /// leases, which does not count towards this size.
     pub file_bytes: u64,
 }
 

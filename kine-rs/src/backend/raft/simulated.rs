@@ -57,7 +57,7 @@ struct Process {
     files: Arc<RowFiles>,
     state: State,
     link: Link,
-    /// The state, and the end of the history, after the writes that were evaluated.
+    /// The state after the writes that were evaluated, and the `Link` (revision, next location and checksum) after those writes.
     newest: (Machine, Link),
     saves: u64,
 }
@@ -83,7 +83,7 @@ fn put_register(register: usize, value: u64) -> Command {
     Command::Put(PutRequest { key, value, ..PutRequest::default() })
 }
 
-/// A random command that accompanies the put of a register. The command may fail.
+/// Returns a random command that accompanies the put of the simulator's register. The command may fail.
 fn other_command(operation: u64, revision: i64) -> Command {
     let mut random = Random::new(mix(operation));
     let (key, id) = (Bytes::from(format!("other/{}", random.below(12))), random.range(1..4) as i64);

@@ -51,7 +51,7 @@ pub(super) struct Learned {
     /// Index of the host of the last login. That host and its IP address `last_address` are tried first.
     pub last_host: usize,
     pub last_address: Option<SocketAddr>,
-    /// True if the server of the last login had a store that did not match what this process knows. That server is then tried last.
+    /// True if the store on the server of the last login did not match this process's state. That server is then tried last.
     pub is_last_doubted: bool,
     /// Number of logins that reached a different writable server than the previous login did.
     pub server_changes: u64,
@@ -125,7 +125,7 @@ impl Address {
         Address(Arc::new(Parsed { settings, learned: Mutex::default(), place, source }), Route::Writable)
     }
 
-    /// Makes a store at this address record its last batch in `file`, so that its next start notices if the database has lost
+    /// Makes a store at this address record its last batch in `file`. The store's next start can then notice if the database has lost
     /// commits.
     #[doc(hidden)]
     pub fn remember_in(&self, file: PathBuf) {

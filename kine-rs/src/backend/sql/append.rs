@@ -15,8 +15,8 @@ use sqlx::mysql::MySqlDatabaseError;
 use sqlx::postgres::PgDatabaseError;
 use std::collections::HashMap;
 
-/// MySQL limits the length of a statement (`max_allowed_packet`, at least 16 MiB by default in the releases we support). So
-/// the SQL text is sent in pieces. A piece ends after the first row that takes it beyond this size.
+/// Size of the pieces in which SQL text is sent. MySQL limits the length of a statement (`max_allowed_packet`, at least 16 MiB
+/// by default in the releases we support). A piece ends after the first row that makes the piece larger than this size.
 const TEXT_BYTES_MAX: Threshold = Threshold::new(4 << 20, 8 << 10);
 /// Error codes for NULL in a NOT NULL column and for a duplicate key. Both mean that another process has appended first.
 const OUTRUN_IN_MYSQL: [u16; 2] = [1048, 1062];
@@ -27,7 +27,7 @@ pub struct Appending<'a> {
     pub batch: &'a Batch,
     /// The rows that are stored together with the batch. Tombstones that are stored later (see `tombstones`) are left out.
     pub rows: &'a [&'a Row],
-    /// For each value that was sent before the batch (see `link`), the SQL expression that reads the value.
+    /// For each large value that was sent to the database ahead of the batch (see `link`), the SQL expression that reads the value.
     pub ahead: &'a HashMap<Bytes, String>,
     /// An internal record of this backend to store with the batch.
     pub record: Option<StoredRecord>,
@@ -94,8 +94,8 @@ impl Changes {
     }
 }
 
-/// Appends a batch. Returns false, and stores nothing, if another process has appended since the batch `after`. The same
-/// happens if a MySQL server is read-only, even though this database user has the right to write there.
+/// Appends a batch. Returns false, and stores nothing, if another process has appended since the batch `after`. It also does
+/// so if a MySQL server is read-only, even if this database user is privileged to write on a read-only server.
 pub async fn append(connection: &mut Connection, appending: &Appending<'_>) -> Result<bool, Error> {
     match connection {
         Connection::Postgres(connection) if appending.ahead.is_empty() && appending.record.is_none() => {
@@ -108,8 +108,8 @@ pub async fn append(connection: &mut Connection, appending: &Appending<'_>) -> R
     }
 }
 
-/// Inserts the `rows` that the table does not have yet, as long as `source` (a `FROM … WHERE …` clause) selects a row.
-/// Returns false if `source` selects no row.
+/// Inserts those `rows` that are not in the table yet. `source` is a `FROM … WHERE …` clause that acts as a condition: if it
+/// selects no row, this function stops inserting and returns false.
 pub async fn insert_while(connection: &mut Connection, rows: &[Row], source: &str) -> Result<bool, Error> {
     let is_postgres = connection.is_postgres();
     let mut text = Text { pieces: vec![String::new()], is_postgres };

@@ -120,8 +120,8 @@ pub const LOCK: &str = "SELECT id FROM kine_head WHERE id = 1 FOR UPDATE;";
 pub const STATEMENT_MAX: Duration = Duration::from_secs(10);
 /// Extra time that a statement gets for each row. Deleting a million keys writes a million rows.
 const ROW_MAX: Duration = Duration::from_micros(100);
-/// The smallest `max_allowed_packet` that fits the longest SQL text that `append` sends. The size that we recommend to the
-/// user also leaves room for large requests.
+/// The smallest `max_allowed_packet` that is enough for the longest SQL text that `append` sends. The error message
+/// recommends a larger size, which also leaves room for large requests.
 const PACKET_BYTES_MIN: i64 = 8 << 20;
 const PACKET_BYTES_ADVISED: i64 = 16 << 20;
 /// Time after which an idle connection is not used again. Firewalls and load balancers silently drop idle connections after
@@ -201,8 +201,8 @@ impl Connection {
         Connection::open_within(dial::usual_max(address), address, address.database()).await
     }
 
-    /// Opens a connection with the longest time limit. This is for work that no request waits for. If this login is slow, later
-    /// calls of `open` allow more time.
+    /// Opens a connection with the longest time limit, for background work on which no request depends. If this login is slow,
+    /// later calls of `open` allow more time.
     pub async fn open_patiently(address: &Address) -> Result<Connection, Failure> {
         Connection::open_within(dial::CONNECT_MAX, address, address.database()).await
     }
@@ -428,7 +428,7 @@ impl Connection {
 pub fn push_bytes(text: &mut String, bytes: &[u8], is_postgres: bool) {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     text.reserve(2 * bytes.len() + 16);
-    // Not '\x...'::bytea: a backslash has another meaning where standard_conforming_strings is off.
+    // Avoid the form '\x...'::bytea, because a backslash has another meaning if standard_conforming_strings is off.
     text.push_str(if is_postgres { "decode('" } else { "x'" });
     for byte in bytes {
         text.push(char::from(DIGITS[usize::from(byte >> 4)]));

@@ -72,7 +72,7 @@ pub async fn dial(address: &Address, database: &str, max: Duration) -> Result<St
             for shown in [format!("\"{word}\""), format!("parameter: {word}")] {
                 cause.reason = cause.reason.replace(
                     &shown,
-                    "(name hidden, because it follows the password: write an & in the password as %26)",
+                    "(name hidden, because it may be part of the password: write an & in the password as %26)",
                 );
             }
         }
@@ -148,8 +148,8 @@ impl Dialer<'_> {
         })
     }
 
-    /// Logs in. If the login fails in a way that may depend on TLS, and the mode allows connections with and without TLS, tries
-    /// again the other way.
+    /// Logs in. If the login fails for a reason that may depend on TLS, and the TLS mode allows both kinds of connection, tries
+    /// again with TLS turned on instead of off, or off instead of on.
     async fn log_in(
         &self,
         host: &Host,
@@ -279,7 +279,8 @@ async fn first_success<T>(
             Ok(Some((_, Ok(result)))) => return Ok(result),
             Ok(Some((label, Err(cause)))) => failed.push((label, cause)),
             Ok(None) => break,
-            // A server lacks the database, as at a first start. Stop waiting for silent servers, so that the caller can create it.
+            // A server reports that the database does not exist, which is normal at a first start. Stop waiting for servers that have
+            // not answered, so that the caller can create the database.
             Err(_) if have_all_begun && has(&failed, Kind::NoDatabase) => break,
             Err(_) => {}
         }

@@ -5,8 +5,8 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Delayed answers and clock steps up to this long are not disturbances. Even the shortest lease has more than this time
-/// left when it is renewed.
+/// An answer that is delayed by at most this time is not a disturbance, and neither is a clock jump of this size. Even the
+/// shortest lease has more than this time left when it is renewed.
 const TOLERATED: Duration = Duration::from_secs(1);
 /// Limit on the grace period that a lease gets after a disturbance. If a lease with a TTL of an hour got its whole TTL after
 /// each disturbance, it might never expire.
@@ -70,7 +70,7 @@ impl Disturbances {
         }
     }
 
-    /// The remaining grace period of a lease with this time to live, during which it must not expire.
+    /// The remaining grace period for a lease with this TTL. The lease must not expire during that period.
     pub fn grace(&self, ttl: Duration) -> Duration {
         self.pulse();
         self.observed().last.map_or(Duration::ZERO, |last| ttl.min(GRACE_MAX).saturating_sub(last.elapsed()))

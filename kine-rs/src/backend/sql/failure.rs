@@ -64,7 +64,8 @@ const LASTING: Class = (Kind::Refused, "");
 const LOGIN: Class = (Kind::Refused, "check the user and the password");
 const PARAMETERS: Class = (Kind::Refused, "check the endpoint's parameters");
 const READ_ONLY: Class = (Kind::Outage, "writes need the primary server");
-const CROWDED: Class = (Kind::Outage, "allow more connections, or close some");
+const CROWDED: Class =
+    (Kind::Outage, "raise the database server's connection limit, or close some connections");
 const FULL: Class = (Kind::Full, "free some space on the database server");
 const NO_DATABASE: Class = (Kind::NoDatabase, "create the database");
 const RIGHTS: Class =

@@ -21,7 +21,7 @@ const BYTES_MAX: Threshold = Threshold::new(2 << 20, 8 << 10);
 /// In MySQL, the filler commits after this many bytes. Group Replication refuses a transaction of more than 150 MB, and can be
 /// configured with a lower limit.
 const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
-/// Bytes that a row or a record takes in MySQL's binary log, beside a row's key and value.
+/// Bytes that a row or a record takes in MySQL's binary log, not counting a row's key and value.
 const ITEM_BYTES: usize = 100;
 
 pub struct Filler<'a> {
@@ -32,7 +32,7 @@ pub struct Filler<'a> {
     unsent: Batch,
     unsent_bytes: usize,
     uncommitted_bytes: usize,
-    /// Tally of all rows added so far.
+    /// Count and checksum of all rows added so far.
     tally: Tally,
 }
 
@@ -77,7 +77,7 @@ impl<'a> Filler<'a> {
         if stored != self.tally {
             let (stored, sent) = (stored.rows(), self.tally.rows());
             let reason = format!(
-                "the {stored} rows of table kine_rows differ from the {sent} that were written to it"
+                "the {stored} rows of table kine_rows differ from the {sent} rows that were written to it"
             );
             return Err(Failure::refused(self.address, reason));
         }

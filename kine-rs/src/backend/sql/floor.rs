@@ -1,4 +1,5 @@
-//! The *floor* is a batch that a database server must have before `fenced_failover` lets the store continue on that server.
+//! The *floor* is a batch of writes that a database server must contain. Even with `fenced_failover`, the store does not
+//! continue on a server that lacks this batch.
 //!
 //! `fenced_failover` promises that a former primary never comes back. A process raises its floor whenever it has evidence that
 //! some server lacks commits: two servers are writable, the process has written to a different server than before, or the store has
@@ -12,8 +13,8 @@ use super::failure::{Cause, Failure};
 use super::{Place, load};
 use sqlx::Error;
 
-/// Number of revisions and locations that the store skips after a loss of commits. No other process can have been this far
-/// ahead of this process.
+/// Number of revisions and row locations that the store skips after a loss of commits. The number is so large that no other
+/// process can have seen a later revision or location.
 pub const MARGIN: i64 = 1_000_000_000;
 
 /// A number that grows whenever the store continues after a loss of commits.
@@ -31,7 +32,8 @@ pub async fn has(connection: &mut Connection, place: Place) -> Result<bool, Erro
     })
 }
 
-/// Fails if the server lacks the floor batch, unless an operator has accepted the loss of that batch.
+/// Fails if the server lacks the floor (the batch that every server must contain), unless an operator has accepted the loss
+/// of that batch.
 ///
 /// The failure counts as an outage, so the process continues by itself when the real primary is back.
 pub async fn check(connection: &mut Connection, address: &Address) -> Result<(), Failure> {

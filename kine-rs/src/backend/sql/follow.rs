@@ -38,7 +38,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
             // Poll after a notification, or else after the pause.
             tokio::time::timeout(pause, shared.look.notified()).await.ok();
         }
-        // Read both numbers before the query, because this process may append while the query runs.
+        // Read both numbers before running the query, because this process may append a batch while the query runs.
         let published = shared.published();
         let asked = shared.asked.load(Ordering::Acquire);
         shared.health.asked();
@@ -59,7 +59,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
                 shared.health.failed(&error);
                 failures += 1;
                 shared.disturbances.failed(failures);
-                tracing::debug!(%error, "cannot read the newest batches from the database");
+                tracing::debug!(%error, "cannot read the newest writes from the database");
                 connection = None;
                 tokio::time::sleep(RETRY_AFTER).await;
             }

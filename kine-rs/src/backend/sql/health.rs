@@ -30,7 +30,8 @@ struct Observed {
     write_outage: Option<Outage>,
     /// The database's own description of what it is waiting for.
     wait: Option<String>,
-    /// The time at which this process first saw another process's batch, if it has not published that batch yet.
+    /// Set while this process knows of another process's batch that is not yet visible to readers here. It holds the time at
+    /// which the batch was first seen.
     behind_since: Option<Instant>,
 }
 
@@ -45,7 +46,7 @@ pub struct HealthReport {
     /// Duration of the last round trip, or of the pending round trip if that has already taken longer. `None` if the database was
     /// never reached.
     pub latency: Option<Duration>,
-    /// Time for which this process has known of another process's change without having published it.
+    /// How long this process has known of another process's change that is not yet visible to readers here.
     pub lag: Duration,
     /// `None`: the database answers and commits.
     pub outage: Option<OutageReport>,
@@ -127,7 +128,8 @@ impl Health {
         self.observed().wait.replace(wait.to_owned()).as_deref() != Some(wait)
     }
 
-    /// Waits until there is a recent commit or an outage. If there is neither at first, calls `probe` once to request a test write.
+    /// Waits until there is a recent commit or an outage. If there is neither when this function is called, it calls `probe` once
+    /// to request a test write.
     pub(super) async fn confirm_writes(&self, probe: impl FnOnce()) -> Result<(), String> {
         let mut probe = Some(probe);
         loop {

@@ -22,8 +22,8 @@ pub struct LastBatch {
 }
 
 impl LastBatch {
-    /// Opens the file, and returns the last batch that an earlier run recorded for this store. Also copies that run's floor (see
-    /// `floor`) into `address`.
+    /// Opens the file, and returns the last batch that an earlier run recorded for this store. Also copies the recorded floor (the
+    /// batch that every server must contain, see `floor`) into `address`.
     pub fn open(address: &Address, cluster_id: u64) -> (LastBatch, Option<Known>) {
         let file = open_file(address);
         let text = file.as_ref().and_then(|file| io::read_to_string(file).ok()).unwrap_or_default();
@@ -71,7 +71,8 @@ fn open_file(address: &Address) -> Option<File> {
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "cannot record the last batch in the data directory: the next start may not notice lost commits");
+    tracing::warn!(%error, "cannot record the last batch of writes in the data directory. After a restart, this process may not notice \
+     lost commits");
 }
 
 #[cfg(test)]
@@ -79,7 +80,7 @@ mod tests {
     use super::super::Tls;
     use super::*;
 
-    /// The file's content as `+k0s.101` writes it.
+    /// The content of the file as release `+k0s.101` writes it.
     const RELEASED: &str = "                   7                   12                  345                   40                   30\n";
 
     #[test]

@@ -121,8 +121,8 @@ async fn run(address: Arc<Address>, shared: Arc<Shared>, mut requests: mpsc::Rec
                 }
             }
         };
-        // Only a slow renewal is a disturbance. Expiring very many leases is slow too, and must not delay the next
-        // expiries.
+        // Only a slow renewal counts as a disturbance (which gives all leases a grace period). Expiring very many leases is slow
+        // too, but that must not delay the next expiries.
         if questions.iter().any(|question| matches!(question, Question::Renew { .. })) {
             shared.disturbances.waited(started);
         }
@@ -154,9 +154,10 @@ async fn ask(
         }
     }
     let graces = graces(shared, questions, now);
-    // After a disturbance the clock may have jumped, so the stored deadline is replaced even if it is later than the new one.
+    // After a disturbance (see `disturbances`), the database's clock may have jumped. So the stored deadline is replaced even if
+    // it is later than the new deadline.
     let renewal = if shared.disturbances.grace(Duration::MAX).is_zero() { RENEWAL } else { RESET };
-    // Grace periods are stored, so that no other process expires a lease earlier than this process reports.
+    // Store the grace periods too. Otherwise another process could expire a lease before the time that this process reports.
     for (deadlines, rule) in [(renewed, renewal), (graces, GRACE)] {
         if !deadlines.is_empty() {
             let statement = store(connection.is_postgres(), &deadlines, rule);

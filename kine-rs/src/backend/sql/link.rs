@@ -11,23 +11,24 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-/// The part of a turn that may be spent on sending.
+/// Time that may be spent on sending within a turn, during which the other processes wait for this one.
 const SENDING: Duration = Duration::from_millis(500);
-/// Bounds of the estimated capacity. The upper bound still fits into one statement as text.
+/// Bounds of the estimated capacity in bytes. Data as large as the upper bound still fits into one SQL statement as text.
 const CAPACITY: RangeInclusive<usize> = 16 << 10..=1536 << 10;
-/// Shorter values are not sent ahead, because an SQL expression that refers to such a value would be as long as the value.
+/// Values shorter than this are never sent ahead of their batch, because the SQL expression that refers to such a value would
+/// be as long as the value.
 const VALUE_BYTES_MIN: usize = 128;
-/// Values are sent ahead in parcels of about this size.
+/// Large values are sent ahead of their batch in temporary rows (parcels) of about this size.
 const PARCEL_BYTES: usize = 256 << 10;
-/// For a parcel's time limit, this many bytes count as one row of `quick_for`. That allows a link as slow as 40 kB per
-/// second.
+/// Converts the size of a parcel (a temporary row of values) to a time limit: this many bytes get the time that `quick_for`
+/// allows for one row. That is enough for a link as slow as 40 kB per second.
 const BYTES_AS_ROW: usize = 4;
 
 pub struct Link {
     process: i64,
     /// Estimated number of bytes that can be sent within `SENDING`.
     capacity: usize,
-    /// The values that were sent ahead, each with the expression that reads it.
+    /// The values that were sent ahead of their batch, each with the SQL expression that reads the value.
     pub ahead: HashMap<Bytes, String>,
     has_parcels: bool,
 }
@@ -51,7 +52,8 @@ impl Link {
         }
     }
 
-    /// Returns the values to send ahead. The list is empty if the rows can be sent within a turn.
+    /// Returns the values that must be sent ahead of the batch. The list is empty if the rows can be sent within one turn (the
+    /// time for which the other processes wait).
     pub fn excess(&self, rows: &[&Row]) -> Vec<Bytes> {
         let unsent = || {
             rows.iter()

@@ -22,7 +22,8 @@ pub async fn load(connection: &mut Connection, term: u64) -> Result<Loaded, Erro
         let (state, place, deferred) = read(connection).await?;
         let Some(deferred) = deferred else {
             let mut state = compact_past_gaps(state);
-            // The newest rows may have been compacted, but their locations must not be used again.
+            // Take the next location from the last batch. Compaction may have removed the newest rows, but their locations must not be
+            // used again.
             state.next_location = place.next_location as u64;
             (state.index, state.term) = (place.seq as u64, term);
             return Ok(Loaded { state, place });
@@ -34,8 +35,8 @@ pub async fn load(connection: &mut Connection, term: u64) -> Result<Loaded, Erro
     }
 }
 
-/// Reads the state as of the last batch. If the deferred tombstones of some batches are missing, reads the state before the
-/// first of those batches instead.
+/// Reads the state as of the last batch. If the tombstones of some large deletions are not stored yet (see `tombstones`), reads
+/// the state from before the first such deletion instead.
 async fn read(connection: &mut Connection) -> Result<(State, Place, Option<Deferred>), Error> {
     let begin = if connection.is_postgres() {
         "START TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 /// Time for which this process waits for a database that lacks the last known batch. A replica that has become the primary can
 /// still be applying changes that it has received.
 const LACKS_MAX: Duration = Duration::from_secs(30);
-/// Replaces `LACKS_MAX` for PostgreSQL with `fenced_failover`. A PostgreSQL server that accepts writes has already applied all
-/// changes that it received.
+/// Used instead of `LACKS_MAX` for PostgreSQL with `fenced_failover`. The wait can be short, because a PostgreSQL server that
+/// accepts writes has already applied all changes that it received.
 const FENCED_POSTGRES_LACKS_MAX: Duration = Duration::from_secs(5);
 /// Name of the record that holds the revision at which the store continued after the last loss of commits.
 const RESUMED: &[u8] = b"resumed";
@@ -34,11 +34,11 @@ pub struct Known {
     pub revision: i64,
 }
 
-/// The state in which a start has found the database.
+/// The condition of the database when this process starts.
 #[derive(PartialEq, Eq)]
 pub enum Found {
     Complete,
-    /// The store continues without batches that this process knew.
+    /// The database has lost batches that this process had seen, and the store continues without them.
     Resumed,
 }
 
@@ -63,7 +63,8 @@ pub async fn check(
     if quick(address, number(connection, RESUMED)).await? > known.revision {
         return Ok(Found::Resumed);
     }
-    // The batch can still arrive if the database's newest batch is older. It cannot if another batch has its number.
+    // The missing batch can still arrive if the database's newest batch is older. It cannot arrive if another batch already has
+    // the same sequence number.
     let may_arrive = quick(address, load::newest(connection)).await?.seq < known.place.seq;
     if may_arrive && lacks_since.get_or_insert_with(Instant::now).elapsed() < lacks_max(address) {
         address.doubt_server();
@@ -94,8 +95,8 @@ pub async fn halt(connection: &mut Connection, known: Known) -> Result<(), Error
     connection.unlock("COMMIT").await
 }
 
-/// Raises the revision and the `LOSTCOMMITS` alarm, unless another process has already done so. The batch skips many
-/// locations without storing rows for them, which makes every process reload the store.
+/// Raises the revision and sets the alarm `LOSTCOMMITS`, unless another process has already done so. The batch that does this
+/// skips many row locations, which makes every process reload the store.
 pub async fn resume(connection: &mut Connection, address: &Address, known: Known) -> Result<(), Failure> {
     let mut turn = Turn::default();
     turn.take(address).await?;
@@ -129,7 +130,7 @@ pub async fn resume(connection: &mut Connection, address: &Address, known: Known
         return Err(Failure::incomplete(address));
     }
     tracing::error!(
-        "{address}: it has lost commits that were acknowledged, up to revision {}. Continuing with the remaining data, because \
+        "{address}: the database has lost commits that were acknowledged, up to revision {}. Continuing with the remaining data, because \
          fenced_failover=true is set. Clients read everything again, and the alarm LOSTCOMMITS stays until you disarm it",
         known.revision
     );

@@ -42,9 +42,9 @@ pub struct Sight {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Known {
     Present,
-    /// That batch was deleted and only later batches are left, because this process was paused for a long time.
+    /// This process was paused for so long that its last known batch was deleted. Only later batches are left.
     Forgotten,
-    /// The database's newest batch is older than that batch, or the database has another batch with the same number.
+    /// The database's newest batch is older than the last batch that this process knows, or a different batch has the same number.
     Lacking,
 }
 
@@ -99,8 +99,8 @@ pub async fn look(connection: &mut Connection, address: &Address, shared: &Share
     if cluster_id as u64 != shared.cluster_id {
         shared.doubt();
         address.doubt_server();
-        let reason = "it contains another store than at the start of this process; correct the endpoint, or restart all \
-                      processes to use that other store";
+        let reason = "the database now contains another store (a different cluster id) than when this process started. Correct the \
+         endpoint. If you want to use the new store, restart all processes";
         return Err(Cause::outage(reason).at(address));
     }
     if format == schema::HALTED {

@@ -46,8 +46,9 @@ impl Reader {
         }
     }
 
-    /// Runs `scan` in one transaction that begins with the check of `proof`. So a proxy sends all statements to one server, and
-    /// compaction removes no row between the statements. A scan needs this guarantee, because it cannot tell whether a row is missing.
+    /// Runs `scan` in one transaction, which begins by checking that the server has the newest commit (see `proof`). Within one
+    /// transaction, a proxy sends all statements to one server, and compaction removes no row between the statements. A scan needs
+    /// these guarantees, because it cannot tell whether a row is missing.
     fn in_one_view<T>(
         &self,
         mut scan: impl AsyncFnMut(&mut Connection, &Sight) -> Result<T, Error>,
@@ -97,10 +98,7 @@ impl Reader {
             let mut connection = Connection::from_idle(idle, &address).await?;
             let result = read(&mut connection, &address).await?;
             if self.shared.history.load(Ordering::Acquire) != history {
-                return Err(Failure::refused(
-                    &address,
-                    "the revision of this read no longer exists".to_owned(),
-                ));
+                return Err(Failure::refused(&address, "the requested revision no longer exists".to_owned()));
             }
             let mut idle = self.idle();
             idle.push(connection.into());
@@ -261,8 +259,8 @@ async fn heads(connection: &mut Connection, from: ScanFrom, rows_max: usize) -> 
     Ok(rows)
 }
 
-/// Locations of the first and last row to read. The last row is the one at which the values add up to `bytes_max`, or else the
-/// last of `heads`.
+/// Locations of the first and the last row to read. Reading ends at the row with which the values reach `bytes_max` in total,
+/// or else at the last row of `heads`.
 fn bounds(heads: &[Row], bytes_max: usize) -> Option<[Value<'static>; 2]> {
     let mut bytes = 0;
     let last = heads.iter().find(|row| {

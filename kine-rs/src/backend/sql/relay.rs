@@ -95,7 +95,7 @@ async fn serve(
     }
     let dialed = tokio::select! {
         dialed = dial::dial(address, database, max) => dialed,
-        // sqlx sends nothing until its login is answered, so this read ends only if sqlx's caller has given up.
+        // sqlx sends nothing until its login is answered, so this read ends only if sqlx's caller has cancelled the login.
         _ = client.read_u8() => return Ok(()),
     };
     let reason = dialed.as_ref().err().map(|cause| cause.reason.as_str());

@@ -20,8 +20,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// servers.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// Query that returns a row only on a writable server: the store's id, a number that identifies the server regardless of
-/// the address used, and the newest batch.
+/// Query that returns a row only on a writable server. The row has the store's id, the server's id (which does not depend on
+/// the address used to reach it), and the newest batch.
 macro_rules! writable {
     ($database:ident, $server:literal) => {
         concat!(

@@ -17,14 +17,14 @@ pub const HALTED: i64 = -1;
 /// Value of `kine_head.format` when the store is complete, but the placeholder table that stops a Go kine from using the
 /// database may not exist yet.
 const UNFINISHED: i64 = 0;
-/// Values of `kine_head.format` while the tables are being filled. They are committed only in MySQL, so only there can they
+/// Values of `kine_head.format` while the tables are being filled. Only MySQL commits these values, so only in MySQL can they
 /// remain after a failure.
 const TAKING_OVER: i64 = -2;
 const RESTORING: i64 = -3;
 /// Error after commits were lost. The text ends with the statement that lets processes use the database again.
-pub const LOST: &str = "it has lost commits that were acknowledged: it was restored from a backup, or a replica that was behind became the \
-    primary. No process uses the database until you decide. To continue with the data that it has, run this in the database: \
-    UPDATE kine_head SET format = 1";
+pub const LOST: &str = "the database has lost commits that were acknowledged: it was restored from a backup, or a replica that was \
+    behind became the primary. No process uses the database until you decide. To continue with the data that it has, run this in \
+    the database: UPDATE kine_head SET format = 1";
 
 /// The schema. `kine_head` has one row, whose lock serializes appends. Placeholders such as `{bytes}` are filled in for
 /// each database.
@@ -117,7 +117,7 @@ pub async fn prepare(connection: &mut Connection, address: &Address) -> Result<I
         Some([format, ..]) => Err(Failure::refused(
             address,
             format!(
-                "its tables have format {format}, this release knows format {FORMAT}; use a newer release"
+                "the database's tables have format {format}, but this release supports only format {FORMAT}; use a newer release"
             ),
         )),
         None => Err(Failure::refused(address, "the row of table kine_head is missing".to_owned())),
@@ -143,14 +143,14 @@ async fn create(connection: &mut Connection, address: &Address) -> Result<(), Fa
         tracing::info!(
             rows,
             revision,
-            "{address}: took over the data of a Go kine; its table is kept as {KEPT}"
+            "{address}: took over the data of a Go kine; the table of the Go kine is kept as {KEPT}"
         );
         return Ok(());
     }
     match format {
         Some(UNFINISHED) => {}
         Some(RESTORING) => {
-            let reason = "a restore into it did not finish; repeat the restore, or drop the database to begin an empty store";
+            let reason = "a restore into this database did not finish; repeat the restore, or drop the database to start without data";
             return Err(Failure::refused(address, reason.to_owned()));
         }
         _ => {
@@ -167,12 +167,12 @@ async fn create(connection: &mut Connection, address: &Address) -> Result<(), Fa
 async fn reserve_late(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     if takeover::is_due(connection, address).await? {
         if quick(address, load::newest(connection)).await? == Place::FIRST {
-            let reason = "it has an empty store beside the table of a Go kine; to take that table over, stop all processes, \
-                          drop the tables whose names begin with kine_, and start again";
+            let reason = "the database has an empty store and also the table of a Go kine. To take over the data in that table, stop \
+             all processes and drop the tables whose names begin with kine_. Then start the processes again";
             return Err(Failure::refused(address, reason.to_owned()));
         }
         tracing::warn!(
-            "{address}: the data in table kine was never taken over, and a Go kine that is started on this database would serve that data. \
+            "{address}: the data in table kine was never taken over. If a Go kine is started on this database, it will serve that data. \
              Drop or rename that table"
         );
         return Ok(());
@@ -189,8 +189,8 @@ async fn reserve_late(connection: &mut Connection, address: &Address) -> Result<
     }
 }
 
-/// Begins a store that the caller fills. No process uses the store until `finish` is called. Returns false if the database
-/// already has a store, ours or a Go kine's.
+/// Creates a new store, which the caller then fills. No process uses the store until `finish` is called. Returns false if the
+/// database already has a store, whether ours or a Go kine's.
 pub async fn begin_new(connection: &mut Connection, address: &Address) -> Result<bool, Failure> {
     if takeover::is_due(connection, address).await? {
         return Ok(false);
@@ -234,8 +234,8 @@ async fn lock_tables(connection: &mut Connection, address: &Address) -> Result<O
     Ok(format.map(|[format]| format))
 }
 
-/// Begins a transaction with an empty store that has new ids and the given `format`. If `found` is set, first removes the
-/// data of an earlier attempt.
+/// Begins a transaction, and creates in it an empty store with new ids and the given `format`. If `found` is set, first removes
+/// the data of an earlier attempt.
 async fn begin(
     connection: &mut Connection,
     address: &Address,

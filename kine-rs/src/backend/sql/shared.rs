@@ -1,5 +1,5 @@
-//! State that the threads of this backend share: the newest batches that are seen, known and published, and the reads that wait
-//! for them.
+//! State that the threads of this backend share. It tracks the newest batch that was seen in the database, applied by the
+//! driver, and published to readers. It also holds the reads that wait for a batch.
 
 use super::Place;
 use super::disturbances::Disturbances;
@@ -24,13 +24,14 @@ pub struct Shared {
     pub allocated: AtomicU64,
     pub cluster_id: u64,
     pub disturbances: Disturbances,
-    /// The last batch that the driver has appended, or has taken in from another process. No view has rows from a later batch.
+    /// The last batch that the driver has appended, or has applied from another process. No view has rows from a later batch.
     known: Mutex<Place>,
     /// The last batch that is published here.
     published: AtomicI64,
     /// The last batch that was seen in the database.
     seen: AtomicI64,
-    /// Set when a connection has failed the check in `proof`. The driver then reconnects and investigates.
+    /// Set when a connection could not prove that its server has the newest commit (see `proof`). The driver then reconnects and
+    /// looks for the cause.
     is_doubtful: AtomicBool,
     /// Sequence number of the last linearizable read.
     pub asked: AtomicU64,
@@ -106,8 +107,8 @@ impl Shared {
         }
     }
 
-    /// Forgets that batches after `seq` were seen, because the driver did not find those batches. If they exist, the next poll sees
-    /// them again.
+    /// Forgets that batches after `seq` were seen, because the driver did not find those batches. If the batches do exist, the
+    /// next poll finds them again.
     pub fn unsee(&self, seq: i64) {
         self.seen.store(seq, Ordering::Release);
         self.look.notify_one();
@@ -171,7 +172,7 @@ impl Shared {
         }
     }
 
-    /// Answers the reads up to `number` once the driver has published the batch `seq`.
+    /// Lets the linearizable reads with numbers up to `number` proceed once the driver has published the batch `seq`.
     pub fn found(&self, seq: i64, published: i64, number: Option<u64>) {
         if seq > published {
             self.health.is_behind();

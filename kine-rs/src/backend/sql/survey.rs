@@ -77,7 +77,7 @@ impl Options {
         }
     }
 
-    /// Finds out what the database contains. Blocks, and waits for an unreachable database for as long as a start does.
+    /// Finds out what the database contains. Blocks. If the database is unreachable, it waits as long as a starting store would.
     pub fn survey(&self) -> Result<Contents, Failure> {
         let background = Background::start();
         let (started, mut reported) = (Instant::now(), None::<Instant>);

@@ -73,7 +73,7 @@ pub async fn is_reserved(connection: &mut Connection, address: &Address) -> Resu
 pub async fn reserve(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     quick(address, connection.run(RESERVE.to_owned())).await?;
     if is_due(connection, address).await? {
-        return Err(users::in_use(address, "it has just created its table"));
+        return Err(users::in_use(address, "the Go kine has just created its table"));
     }
     Ok(())
 }
@@ -82,17 +82,17 @@ pub async fn reserve(connection: &mut Connection, address: &Address) -> Result<(
 pub async fn refuse_second(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     if has(connection, address, KEPT, "id").await? {
         let reason = format!(
-            "it has a table {KEPT} from an earlier takeover; drop that table, or rename it to {TABLE} if you need its data, and start \
-             again"
+            "the database has a table {KEPT} from an earlier takeover of a Go kine's data. If you need that data, rename the table to \
+             {TABLE}. Otherwise drop the table. Then start again"
         );
         return Err(Failure::refused(address, reason));
     }
     Ok(())
 }
 
-/// Refuses to begin an empty store in PostgreSQL if the endpoint does not name the schema, and another schema has a Go kine's
-/// table or a store of this database user. The default schema depends on the database user and its rights, so the operator may
-/// have meant the data in that other schema.
+/// Refuses to create an empty store in PostgreSQL if the operator may have meant the data in another schema. That is the case
+/// if the endpoint names no schema, and another schema has a Go kine's table or a store of this database user. The default schema
+/// depends on the database user and its rights, so it is easy to get the wrong one.
 pub async fn refuse_other_schema(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     const OTHER: &str = "SELECT nspname::text, relname::text, current_schema()::text
          FROM pg_class t JOIN pg_namespace s ON s.oid = relnamespace JOIN pg_attribute ON attrelid = t.oid
@@ -109,8 +109,8 @@ pub async fn refuse_other_schema(connection: &mut Connection, address: &Address)
         let text = |at| row.bytes(at).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let (other, table, here) = (text(0)?, text(1)?, text(2)?);
         reason = Some(format!(
-            "schema {here} has no store, but schema {other} has a table {table}. To use that data, add search_path={other} to the \
-             endpoint's parameters, with a login that owns the table. To begin an empty store, add search_path={here}"
+            "schema {here} has no datastore tables, but schema {other} has a table {table}. To use that data, add search_path={other} \
+             to the endpoint's parameters, with a login that owns the table. To start without data, add search_path={here}"
         ));
         Ok(())
     };
@@ -148,7 +148,7 @@ pub async fn undo(connection: &mut Connection, address: &Address) -> Result<(), 
     Ok(())
 }
 
-/// Converts all rows of kine's table. Also returns the tally of everything that was read.
+/// Converts all rows of kine's table. Also returns the tally (count and checksum) of the rows that were read.
 async fn convert(connection: &mut Connection, address: &Address) -> Result<(Converted, Tally), Failure> {
     const COMPACTED: &str = "SELECT COALESCE(MAX(prev_revision), 0) FROM kine WHERE name = 'compact_rev_key'";
     let [compacted] = quick(address, connection.numbers(COMPACTED, &[])).await?.unwrap_or([0]);
@@ -194,7 +194,7 @@ async fn changes(
     Ok(changes)
 }
 
-/// Reads the renamed table, and computes its tally in the same way as `convert`.
+/// Reads the renamed table, and computes its tally (count and checksum) in the same way as `convert`.
 async fn tally_kept(connection: &mut Connection, address: &Address) -> Result<Tally, Failure> {
     const ALL: &str = concat!(columns!(), "FROM kine_before_takeover WHERE id > 0");
     let (mut tally, mut compacted, count) = (Tally::default(), 0, Cell::new(0));

@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Time after which the connection is replaced. Only a new connection reveals that the address now leads to another server
-/// while the old server still accepts writes.
+/// Time after which the connection is replaced. The address may lead to another server by now, while the old server still
+/// accepts writes. Only a new connection reveals such a change.
 const CONNECTION_KEPT: Duration = Duration::from_secs(60);
 /// A process that has not reported for this long is considered gone. In milliseconds, like the database's clock.
 pub(super) const SILENT_MAX: i64 = 30_000;
@@ -32,8 +32,8 @@ const KEPT: Duration = Duration::from_secs(600);
 /// compaction.
 const KEEPER_WAITS: Duration = Duration::from_secs(10);
 const OTHERS_WAIT: Duration = Duration::from_secs(20);
-/// If deferred tombstones (see `tombstones`) are missing for this many rounds, this process stores them instead of waiting for
-/// the process that wrote their batch.
+/// If the tombstones of a large deletion (see `tombstones`) are still missing after this many rounds, this process stores them.
+/// It no longer waits for the process that made the deletion.
 const LACKING_MAX: u32 = 3;
 
 #[derive(Default)]
@@ -44,7 +44,7 @@ struct Tending {
     marks: VecDeque<(Instant, i64)>,
     /// The value of `Shared::history` when `marks` were recorded.
     history: u64,
-    /// Number of consecutive rounds in which deferred tombstones were missing.
+    /// Number of consecutive rounds in which the tombstones of a large deletion were still missing.
     lacking: u32,
     /// Pins that delay the removal of compacted rows, each with the time at which it was taken.
     pins: VecDeque<(Instant, Pin)>,

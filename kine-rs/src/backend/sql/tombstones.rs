@@ -48,7 +48,7 @@ struct Run {
     sub: i64,
     #[prost(bytes = "bytes", tag = "4")]
     first_key: Bytes,
-    /// Run-length encoding of the live keys from `first_key` on: the numbers alternately count deleted keys and kept keys.
+    /// Run-length encoding of the live keys, starting at `first_key`. The numbers alternately count deleted keys and kept keys.
     #[prost(uint32, repeated, tag = "5")]
     counts: Vec<u32>,
     #[prost(fixed32, tag = "6")]
@@ -56,8 +56,8 @@ struct Run {
 }
 
 impl Deferred {
-    /// Finds the tombstones to defer among the `rows` of batch `id`. `before` is the state before the batch. Returns `None` if
-    /// all rows should be stored at once.
+    /// Finds the tombstones among the `rows` of batch `id` that can be stored after the batch. `before` is the state before the
+    /// batch. Returns `None` if all rows should be stored at once.
     pub fn of(id: i64, rows: &[Row], before: &State) -> Option<Deferred> {
         let mut runs = Vec::new();
         for mut rest in rows.chunk_by(|row, next| {
@@ -84,7 +84,7 @@ impl Deferred {
         }
     }
 
-    /// Locations of the batch's rows that are not deferred. `end` is the first location after the batch.
+    /// Locations of the rows that are stored together with the batch, and not later. `end` is the first location after the batch.
     pub fn others(&self, end: i64) -> Vec<i64> {
         let starts = [self.location].into_iter().chain(self.runs.iter().map(|run| run.locations().end));
         let ends = self.runs.iter().map(|run| run.locations().start).chain([end]);
@@ -108,8 +108,11 @@ impl Deferred {
             });
             if (rows.len() - first, checksum(&rows[first..])) != (run.len(), run.checksum) {
                 return Err(Error::Decode(
-                    format!("the deletion of revision {} names keys that the store lacks", run.revision)
-                        .into(),
+                    format!(
+                        "the deletion at revision {} refers to keys that are not in the datastore",
+                        run.revision
+                    )
+                    .into(),
                 ));
             }
         }
@@ -141,7 +144,8 @@ impl Deferred {
 }
 
 impl Run {
-    /// Builds the longest possible run from the start of `rows`. A key that the batch itself has created ends the run.
+    /// Builds the longest possible `Run` of tombstones from the start of `rows`. The run ends at a key that was created in this
+    /// same batch.
     fn at_start_of(rows: &[Row], before: &State) -> Run {
         let Row { sub, key, version, .. } = rows[0].clone();
         let mut run = Run {

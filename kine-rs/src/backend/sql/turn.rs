@@ -1,5 +1,5 @@
-//! A *turn* lets a process append after another process has appended first. The other processes wait while this process
-//! evaluates its commands again.
+//! A *turn* lets a process append its batch after it has lost a race with another process. During the turn, the other
+//! processes wait while this process evaluates its commands again.
 //!
 //! A turn is the lock on `kine_head`, held by a connection that does nothing else. So the server ends the turn after two idle
 //! seconds, whatever happens to the process, its network or its statements. Turns matter only for fairness: a batch that

@@ -36,10 +36,11 @@ use tokio::runtime::{Handle, Runtime};
 
 /// Pause between attempts to reach a database that has been unreachable for a long time. Commands are refused during the pause.
 const RETRY_RARELY: Duration = Duration::from_secs(1);
-/// Commands fail once another process has appended before them this many times, and they have waited for `REQUEST_TIMEOUT`.
+/// Waiting commands fail if this process has lost the race to append this many times, and the commands have also waited for
+/// `REQUEST_TIMEOUT`.
 const ATTEMPTS_MAX: u32 = 5;
-/// After a batch of another process, further such batches are expected for this long. After that time, `tend` has discovered
-/// the other process.
+/// After another process has appended a batch, this process expects more such batches for this long. By the end of that time,
+/// the module `tend` has discovered the other process.
 const CONTENDED_FOR: Duration = Duration::from_secs(30);
 /// Compacted rows that are removed by one statement.
 const REMOVED_TOGETHER_MAX: usize = 1024;
@@ -62,11 +63,12 @@ struct Session {
     revision: i64,
     term: u64,
     last_batch: LastBatch,
-    /// The value that `Learned::server_changes` had when the floor (see `floor`) was last raised.
+    /// The value of `Learned::server_changes` when this process last raised the floor (the batch that every server must contain,
+    /// see `floor`).
     server_changes: u64,
     turn: Turn,
     link: Link,
-    /// The time at which another process first appended before the waiting commands, and how often that has happened.
+    /// When the waiting commands first lost the race to append against another process, and how often they have lost it.
     outrun: Option<(Instant, u32)>,
     /// The time at which this process last applied a batch of another process.
     contended: Option<Instant>,
@@ -130,7 +132,7 @@ impl Turns {
         }
     }
 
-    /// Returns a pending ticket. The driver's next turn gets `event` for this ticket, as if the batch had been in flight.
+    /// Reports a batch as being in flight, although its outcome is known. The driver gets that outcome, `event`, in its next turn.
     fn later(&mut self, event: fn(Ticket) -> Event) -> Appended {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
@@ -186,8 +188,8 @@ impl Log for Turns {
                     return Ok(self.later(Event::Lost));
                 }
                 tracing::warn!(
-                    "{}: writes have failed, because other processes wrote first in {attempts} attempts; check the network connection to \
-                     the database",
+                    "{}: writes have failed after {attempts} attempts, because another process wrote first each time. Check the network \
+                     connection to the database",
                     session.address
                 );
                 Ok(self.later(Event::Unresolved))
@@ -269,7 +271,7 @@ impl Session {
             outage.reported = now;
             let reason = self.shared.health.report().outage.map(|outage| outage.reason).unwrap_or_default();
             tracing::error!(
-                "{address}: {reason}; unusable for {} s, writes are refused",
+                "{address}: {reason}. The database has been unusable for {} s, and writes are refused",
                 (now - outage.since).as_secs()
             );
         }
@@ -289,7 +291,7 @@ impl Session {
         if let Some(outage) = self.outage.take() {
             self.shared.disturbances.waited(outage.since);
             tracing::warn!(
-                "{}: in use again after {:.1} s",
+                "{}: the database is in use again after {:.1} s",
                 self.address,
                 outage.since.elapsed().as_secs_f32()
             );
@@ -320,7 +322,7 @@ impl Session {
 
     async fn try_begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), Trouble> {
         let (address, shared) = (self.address.clone(), self.shared.clone());
-        // End the previous turn. Its lock is still held if nothing was appended during that turn.
+        // Release the lock on `kine_head` from the previous turn. It is still held if nothing was appended during that turn.
         self.turn.end().await;
         if self.outrun.is_some() {
             self.turn.prepare(&address).await?;

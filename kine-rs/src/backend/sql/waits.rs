@@ -54,7 +54,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
         if shared.health.writing_for() < ASK_AFTER {
             idle = None;
         } else if let Err(error) = examine(&address, &shared, &mut idle).await {
-            tracing::debug!(%error, "cannot ask the database what it waits for");
+            tracing::debug!(%error, "cannot ask the database why a write is waiting");
         }
     }
 }

@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-/// Size of the file range whose dirty pages are written out at a time. A concurrent commit waits for at most this much
-/// data.
+/// Size of the file range whose dirty pages are written to the disk at a time. A concurrent commit waits at most until this
+/// much data is written.
 const WRITTEN_BYTES: u64 = 1 << 20;
 
 pub struct Checkpointer {

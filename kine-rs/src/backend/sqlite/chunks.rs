@@ -24,7 +24,7 @@ fn seed() -> u32 {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the rows up to {0} are damaged")]
+#[error("the rows up to row {0} are damaged")]
 struct Damaged(Location);
 
 /// Puts rows into chunks.
@@ -77,7 +77,7 @@ pub(super) fn remove(connection: &Connection, mut locations: &[Location]) -> rus
     while let Some(&first) = locations.first() {
         let mut last = None;
         if boundary == Some(first) {
-            // Chunks that lose all their rows are removed without being read.
+            // Chunks whose rows are all being removed are deleted without being read.
             let consecutive = (first..).zip(locations).take_while(|(expected, found)| expected == *found);
             last = last_within.query_row([first + consecutive.count() as Location - 1], |row| row.get(0))?;
             last = last.filter(|last| *last >= first);
@@ -137,7 +137,7 @@ fn each_row<'a>(
     Ok(true)
 }
 
-/// Calls `each` for the rows from location `from` on, in order, until it returns false.
+/// Calls `each` for every row in order, starting at the location `from`. Stops when `each` returns false.
 pub(super) fn walk(
     connection: &Connection,
     from: Location,
@@ -227,7 +227,7 @@ pub(super) fn first_location(connection: &Connection, revision: i64) -> rusqlite
     Ok(first)
 }
 
-/// Up to `rows_max` rows from location `from` on, without their values.
+/// Reads at most `rows_max` rows without their values, starting at the location `from`.
 pub(super) fn heads(connection: &Connection, from: Location, rows_max: usize) -> rusqlite::Result<Vec<Row>> {
     let mut heads = Vec::new();
     if rows_max > 0 {

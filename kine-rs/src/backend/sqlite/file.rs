@@ -27,32 +27,34 @@ pub enum OpenError {
         "{path} is a database of another program (application id {application_id:#x}); it was left untouched"
     )]
     Foreign { path: PathBuf, application_id: i64 },
-    #[error("database {path} is not empty; it was left untouched, use another path or move it away")]
+    #[error(
+        "database {path} is not empty; it was left untouched. Use another path, or move the database away"
+    )]
     NotEmpty { path: PathBuf },
     #[error(
         "database {path} is open in another process; stop that process (perhaps a Go kine) and start again"
     )]
     InUse { path: PathBuf },
     #[error(
-        "database {path} has a table \"kine\" without column {missing}, which no kine from 0.9 to 0.16 writes; \
-         it was left untouched"
+        "database {path} has a table \"kine\" without column {missing}, so kine 0.9 to 0.16 did not create it. The database was left \
+         untouched"
     )]
     UnknownKine { path: PathBuf, missing: String },
     #[error("database {path} is corrupt: {detail}; restore a backup or move the file away")]
     Corrupt { path: PathBuf, detail: String },
     #[error(
-        "the rows of {path} are in {dir} now, because the store became a member of a raft group: start the store as a raft member. To \
-         return to SQLite, save a snapshot and restore it under another name"
+        "the data of {path} is in {dir} now, because the datastore became a member of a raft group. Start the datastore as a raft \
+         member. To return to SQLite, save a snapshot and restore it under another file name"
     )]
     Moved { path: PathBuf, dir: PathBuf },
     #[error(
-        "{path} only marks a store whose rows were in {dir}, which is missing: put that directory back, or remove {path} to begin an empty \
-         store"
+        "{path} is only a placeholder. The data was moved to {dir}, which is missing. Put that directory back, or remove {path} to \
+         start without data"
     )]
     OnlyStub { path: PathBuf, dir: PathBuf },
     #[error(
-        "database {path} is missing or empty, but its write-ahead log {path}-wal has data: bring the database back, or move the log away \
-         to begin an empty store"
+        "database {path} is missing or empty, but its write-ahead log {path}-wal has data. Put the database file back, or move the log \
+         away to start without data"
     )]
     OnlyLog { path: PathBuf },
     #[error("SQLite {0} is too old: versions before 3.51.3 can corrupt a database")]
@@ -131,7 +133,7 @@ pub(super) fn check_whole(path: &Path) -> Result<(), OpenError> {
     if is_only_log { Err(OpenError::OnlyLog { path: path.into() }) } else { Ok(()) }
 }
 
-/// The program that a database belongs to.
+/// The program that owns a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
     /// The file is new.
@@ -143,7 +145,7 @@ pub(super) enum Owner {
     GoKine,
 }
 
-/// Refuses a file of another program, without having written anything.
+/// Finds out which program owns the file, without writing to it. Refuses the file of an unknown program.
 pub(super) fn check_owner(path: &Path, connection: &Connection) -> Result<Owner, OpenError> {
     let failed = |error| from_sqlite(path, error);
     let number = |pragma: &str| {

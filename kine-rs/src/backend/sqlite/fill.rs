@@ -69,7 +69,7 @@ struct DiskAhead<'c> {
     file: &'c File,
     /// Bytes of rows added since the kernel was last asked to write.
     added: usize,
-    /// End of the part of the file that the kernel was asked to write.
+    /// Offset up to which the kernel was asked to write the file to the disk.
     told: u64,
 }
 

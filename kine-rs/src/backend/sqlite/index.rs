@@ -44,8 +44,8 @@ use crate::threshold::Threshold;
 use rusqlite::Connection;
 use std::path::Path;
 
-/// Triggers that invalidate the image when rows are changed by a program that does not know about images, such as an older
-/// release. Our own connections run no triggers.
+/// Triggers that invalidate the saved index (the image) when rows are changed by a program that does not know about it, such as
+/// an older release. Our own connections run no triggers.
 pub(super) const GUARDS: &str = "
 CREATE TRIGGER IF NOT EXISTS index_void_by_insert AFTER INSERT ON rows
 BEGIN DELETE FROM records WHERE bucket = 0 AND key = CAST('index' AS BLOB); END;
@@ -54,7 +54,7 @@ BEGIN DELETE FROM records WHERE bucket = 0 AND key = CAST('index' AS BLOB); END;
 CREATE TRIGGER IF NOT EXISTS index_void_by_delete AFTER DELETE ON rows
 BEGIN DELETE FROM records WHERE bucket = 0 AND key = CAST('index' AS BLOB); END";
 
-/// Name of the record that holds the id of the current image.
+/// Name of the record that holds the id of the current index image (the saved copy of the key index).
 const IMAGE: &[u8] = b"index";
 
 pub(super) fn image_record(image: Option<ImageId>) -> StoredRecord {
@@ -72,13 +72,13 @@ pub(super) enum Unusable {
     NoFile,
     #[error(transparent)]
     Image(#[from] ImageError),
-    #[error("it does not agree with row {0}")]
+    #[error("the saved key index does not agree with row {0}")]
     Row(Location),
     #[error(transparent)]
     Gap(#[from] Gap),
-    #[error("rows of {0} versions are missing")]
+    #[error("the rows of {0} key versions are missing from the database")]
     Rows(u64),
-    #[error("it is ahead of the database's compaction")]
+    #[error("the saved key index is compacted to a later revision than the database")]
     Compaction,
     #[error(transparent)]
     Tail(#[from] OpenError),
@@ -90,7 +90,7 @@ pub(super) fn files(database: &Path, fsync: bool) -> ImageFiles {
     ImageFiles::new(beside(database, ".index"), beside(database, ".index.new"), fsync)
 }
 
-/// Reads the state from the image whose id is recorded in the database. Returns `None` if no id is recorded.
+/// Reads the state from the saved index (the image) whose id is recorded in the database. Returns `None` if no id is recorded.
 pub(super) fn load(files: &ImageFiles, connection: &Connection) -> Result<Option<State>, Unusable> {
     let Some(id) = meta(connection, IMAGE)? else { return Ok(None) };
     let state = files.read(ImageId(id))?.ok_or(Unusable::NoFile)?;
@@ -113,8 +113,8 @@ pub(super) fn sample(connection: &Connection, state: &State) -> Result<(), Unusa
     Ok(())
 }
 
-/// Compares every row with the index as it was loaded, while the store runs. Rows that compaction drops meanwhile do not
-/// count as missing.
+/// Compares every row with the index as it was at the start. The store keeps running, so rows that compaction drops during the
+/// comparison do not count as missing.
 pub(super) fn compare(connection: &Connection, state: &State) -> Result<(), Unusable> {
     let (mut live, mut past, mut from) = (0, 0, 0);
     loop {

@@ -12,7 +12,7 @@ use std::path::Path;
 pub struct Inspected {
     /// Opening the database would upgrade its format. The release that wrote the database could then no longer read it.
     pub needs_upgrade: bool,
-    /// The database has served clients, which know its cluster id and member id.
+    /// The database has a cluster id and a member id, which clients have already seen.
     pub has_ids: bool,
     /// The database was served by our `etcd` command, as the only member of a cluster.
     pub was_member: bool,

@@ -1,5 +1,5 @@
-//! Checks that run in the background, because the first requests cannot wait for them. One is SQLite's own check of a large
-//! file. The other compares all rows with an index that was loaded from its image file (see `index`).
+//! Checks that run in the background, because they would delay the first requests too much. One is SQLite's own check of a
+//! large file. The other compares all rows with an index that was loaded from its saved copy (see `index`).
 //!
 //! If a check finds damage, it stops the process, because the store's answers could be wrong. The checks end early when the store
 //! is closed.
@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 /// Requests SQLite's check of all pages of the file.
 pub(super) struct Pages;
 
-/// The index as it was loaded from an image, and the files of that image.
+/// The key index as it was loaded from its saved copy, and the files of that copy.
 pub(super) struct LoadedIndex {
     pub(super) state: State,
     pub(super) files: ImageFiles,
@@ -72,13 +72,13 @@ impl IntegrityCheck {
     }
 }
 
-/// Compares the index with all rows. If they differ, removes the index's image file before stopping the process, so that the
-/// next start cannot use that file.
+/// Compares the index with all rows. If they differ, removes the saved copy of the index before stopping the process, so that
+/// the next start cannot use that copy.
 fn check_index(connection: &Connection, index: &LoadedIndex, stop: impl Fn(&str)) {
     let LoadedIndex { state, files } = index;
     let file = files.path().display();
     match compare(connection, state) {
-        Ok(()) => tracing::info!(%file, "the index matches the rows"),
+        Ok(()) => tracing::info!(%file, "the key index matches the rows of the database"),
         Err(Unusable::Sqlite(error)) => stop(&format!("index {file} cannot be checked: {error}")),
         Err(why) => {
             files.tidy(false);

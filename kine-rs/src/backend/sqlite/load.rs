@@ -16,7 +16,7 @@ use std::path::Path;
 
 pub(super) struct Loaded {
     pub state: State,
-    /// The first location that the loaded image does not cover. `None` if the index was built from all rows.
+    /// The first row location that the saved index does not cover. `None` if the index was built from all rows instead.
     pub covered: Option<Location>,
 }
 
@@ -27,12 +27,12 @@ pub(super) fn load(path: &Path, connection: &Connection, files: &ImageFiles) -> 
         Ok(None) => from_rows(path, connection, &records)?,
         Err(why) => {
             let file = files.path().display();
-            tracing::warn!(%file, %why, "the image of the index cannot be used; all rows are read instead");
+            tracing::warn!(%file, %why, "the saved copy of the key index cannot be used; all rows are read instead");
             from_rows(path, connection, &records)?
         }
     };
     if loaded.state.revision > REVISION_MAX {
-        let detail = format!("it is at revision {}", loaded.state.revision);
+        let detail = format!("its revision {} is too high", loaded.state.revision);
         return Err(OpenError::Corrupt { path: path.into(), detail });
     }
     Ok(loaded)
@@ -52,7 +52,11 @@ fn from_image(
     let state = replay.finish()?;
     index::sample(connection, &state)?;
     let rows = state.next_location - covered;
-    tracing::info!(keys = state.keys(), rows, "read the image of the index and the rows after it");
+    tracing::info!(
+        keys = state.keys(),
+        rows,
+        "read the saved copy of the key index, and the rows that were written later"
+    );
     Ok(Some(Loaded { state, covered: Some(covered) }))
 }
 

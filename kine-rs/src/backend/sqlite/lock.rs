@@ -3,8 +3,8 @@
 use rusqlite::{Connection, ErrorCode};
 use std::path::Path;
 
-/// Begins a write transaction. If another program holds the write lock, this function waits, because waiting loses nothing.
-/// Once `gives_up` returns true, it returns SQLite's error instead.
+/// Begins a write transaction. If another program holds the write lock, this function keeps waiting, because no data is lost by
+/// waiting. Once `gives_up` returns true, the function stops waiting and returns SQLite's error.
 pub(super) fn begin_write(
     connection: &Connection,
     database: &Path,

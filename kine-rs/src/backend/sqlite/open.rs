@@ -109,7 +109,7 @@ pub(in crate::backend) fn open_database(options: &Options) -> Result<Database, O
     let check = IntegrityCheck::start(path.clone(), pages, loaded).map_err(failed)?;
     let mut writer = SqliteWriter::new(connection, options, file, lock, check).map_err(failed)?;
     writer.begin_run(records).map_err(failed)?;
-    // Remove unused image files of the index only after `begin_run` has removed the record that may refer to them.
+    // Remove unused saved copies of the index only now, after `begin_run` has removed the record that may refer to them.
     files.tidy(covered.is_some());
     let images = Images { store: Box::new(files), covered };
     Ok(Database { writer, reader, state, identity, images })
@@ -129,8 +129,8 @@ fn configure_writer(connection: &Connection, options: &Options, fresh: bool) -> 
 }
 
 /// Returns the store's ids, which are generated at its creation, and the records that this start must store. The term grows
-/// by one with each start, as a raft member's term would with each election. If the image of the index was not used, the record
-/// that names the image is removed, because new rows may now get locations that the image also has.
+/// by one with each start, as a raft member's term would with each election. If the saved copy of the index was not used, the
+/// record that refers to that copy is removed. Otherwise new rows could get locations that the copy uses for other rows.
 fn identify(
     connection: &Connection,
     covered: Option<Location>,

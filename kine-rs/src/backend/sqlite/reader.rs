@@ -16,8 +16,8 @@ const IDLE_MAX: usize = 4;
 
 pub struct SqliteReader {
     path: PathBuf,
-    /// Idle connections. While no read is running, the pool has at least one connection. So if no file can be opened, a read can wait
-    /// for the connection of another read.
+    /// Idle connections. While no read is running, the pool has at least one connection. So if the process cannot open any more
+    /// files, a read can wait until another read returns its connection.
     pool: Mutex<Vec<Connection>>,
     returned: Condvar,
     _file: Arc<File>,

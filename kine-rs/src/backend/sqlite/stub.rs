@@ -1,7 +1,7 @@
 //! The stub: a placeholder file at the database's path in the directory of a raft member.
 //!
-//! A release without row files would begin an empty store if it found no database. The stub is a database without tables, in a
-//! format that no release knows, so such a release refuses to start.
+//! An older release, which does not know row files, would begin an empty store if it found no database. The stub is a database
+//! without tables, in a format that no release knows, so such a release refuses to start.
 
 use super::{APPLICATION_ID, beside, remove_companions};
 use std::fs;

@@ -49,7 +49,7 @@ pub(super) fn take_over(path: &Path) -> Result<(), OpenError> {
     let end = format!("ALTER TABLE {TABLE} RENAME TO {KEPT}; {RESERVE}; COMMIT");
     connection.execute_batch(&end).map_err(failed)?;
     make_private(path);
-    tracing::info!(path = %path.display(), rows, revision, "took over a database of kine; its table is kept as {KEPT}");
+    tracing::info!(path = %path.display(), rows, revision, "took over a database of kine; the table of the Go kine is kept as {KEPT}");
     // SQLite can't change the page size of a file that has a WAL. The writer turns the WAL on again.
     let vacuum = format!("PRAGMA journal_mode = DELETE; PRAGMA page_size = {PAGE_SIZE}; VACUUM");
     if let Err(error) = connection.execute_batch(&vacuum) {
@@ -58,9 +58,9 @@ pub(super) fn take_over(path: &Path) -> Result<(), OpenError> {
     connection.close().map_err(|(_, error)| failed(error))
 }
 
-/// Refuses a file that another process keeps open. Without a WAL an idle kine holds no lock, so SQLite would not notice that kine.
-/// No write is lost even if this process cannot see the kine: each write of that kine either precedes the takeover's transaction
-/// or fails.
+/// Refuses a file that another process keeps open. This check is needed because an idle Go kine without a WAL holds no lock, so
+/// SQLite would not notice it. Even if this check misses a Go kine, no write is lost: each of its writes either comes before the
+/// takeover's transaction, or fails.
 fn refuse_if_open(path: &Path) -> Result<(), OpenError> {
     let before = other_holders(path);
     if !before.is_empty() {
@@ -148,7 +148,9 @@ fn convert(path: &Path, connection: &Connection) -> Result<(u64, i64), OpenError
     };
     chunks::walk(connection, 0, &mut take).map_err(failed)?;
     if stored != written {
-        let detail = "the converted rows differ from those that were written".to_owned();
+        let detail =
+            "after the conversion, the rows that were read back differ from the rows that were written"
+                .to_owned();
         return Err(OpenError::Corrupt { path: path.into(), detail });
     }
     Ok((written.rows(), revision))

@@ -1,7 +1,7 @@
 //! Upgrades a database from format 1, which has one table entry per row, to the current format. It runs once, in one
 //! transaction.
 //!
-//! Locations stay as they are. The image file of the index is discarded, because the triggers that invalidate the image belong to
+//! Locations stay as they are. The saved copy of the index is discarded, because the triggers that invalidate that copy belong to
 //! the old table.
 
 use super::chunks::Packer;

@@ -31,11 +31,11 @@ use std::time::{Duration, Instant};
 /// Growth of the WAL after which a background checkpoint is requested. A checkpoint writes each page once, however often it
 /// changed.
 const CHECKPOINT_BYTES: u64 = 4 << 20;
-/// WAL size at which the writer finishes a checkpoint itself, so that the WAL starts over. All clients wait meanwhile, so
-/// the writer does this only once at most `LAST_PART_BYTES` are left to copy, or the WAL has reached twice this size.
+/// WAL size at which the writer finishes a checkpoint itself, so that the WAL starts over. All clients wait for that checkpoint.
+/// So the writer delays it until at most `LAST_PART_BYTES` are left to copy, or until the WAL has reached twice this size.
 const WAL_BYTES_MAX: Threshold = Threshold::new(32 << 20, 1 << 20);
 const LAST_PART_BYTES: u64 = 512 << 10;
-/// Free space that may always stay in the file. Free space beyond this is released automatically only if the release copies at
+/// Free space that may always stay in the file. More free space is released automatically, but only if that requires copying at
 /// most `COPIED_BYTES_MAX` of data, because writes wait during the copy.
 const FREE_BYTES_KEPT: u64 = 4 << 20;
 const COPIED_BYTES_MAX: u64 = 8 << 20;
@@ -47,7 +47,7 @@ const PROBE_BYTES: usize = 64 << 10;
 /// The disk counts as full when less than this reserve is free. On a small disk, the reserve is an eighth of the disk. The
 /// reserve is kept for deletions and compactions.
 const SPACE_KEPT_BYTES: u64 = 64 << 20;
-/// A full disk counts as full until it has this much free space in addition to the reserve.
+/// After the disk was full, it must have this much free space in addition to the reserve before it no longer counts as full.
 const SPACE_REGAINED_BYTES: u64 = 1 << 20;
 /// Interval between checks of the free space while the driver is active.
 const SPACE_WATCHED_EVERY: Duration = Duration::from_millis(10);
@@ -65,7 +65,7 @@ pub struct SqliteWriter {
     unneeded: u64,
     page_size: u64,
     check: Option<IntegrityCheck>,
-    /// Records from this start that are not stored yet. The first successful write stores them.
+    /// Records that were made when the store started, and are not stored yet. The first successful write stores them.
     unstored: Vec<StoredRecord>,
     /// True while the disk is full or nearly full.
     is_full: bool,
@@ -110,8 +110,8 @@ impl SqliteWriter {
         })
     }
 
-    /// Stores the records of this start, before any other write. If the disk is full, the store serves reads although these
-    /// records are not stored.
+    /// Stores the records that were made when the store started, before any other write. If the disk is full, the store serves
+    /// reads although these records are not stored.
     pub fn begin_run(&mut self, records: Vec<StoredRecord>) -> rusqlite::Result<()> {
         self.unstored = records;
         match self.write(&Batch::default()) {
@@ -199,7 +199,7 @@ impl SqliteWriter {
     /// Overwrites a failed commit that may be complete in the WAL, so that a restart cannot find it.
     fn overwrite(&mut self) -> rusqlite::Result<()> {
         match self.set_record(&probe(Some(vec![0]))) {
-            // This write also failed only after it had reached the WAL, so it has already overwritten the failed commit there.
+            // This second write also reached the WAL before it failed, so it has already overwritten the failed commit there.
             Err(error) if is_in_wal(&error) => Ok(()),
             result => result,
         }
@@ -263,12 +263,12 @@ impl SqliteWriter {
 }
 
 impl Drop for SqliteWriter {
-    /// Truncates the WAL, so that the next start need not read it. SQLite would truncate the WAL itself only if no reader had a
+    /// Truncates the WAL, so that the next start need not read it. SQLite does not do this by itself while a reader still has a
     /// connection.
     fn drop(&mut self) {
         self.check = None;
         if let Err(error) = self.run("PRAGMA wal_checkpoint(TRUNCATE)") {
-            tracing::warn!(%error, "the WAL was not truncated; the next start reads it");
+            tracing::warn!(%error, "cannot truncate the write-ahead log; SQLite will read the log at the next start");
         }
     }
 }

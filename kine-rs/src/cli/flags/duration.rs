@@ -86,7 +86,7 @@ impl FromStr for GoDuration {
     }
 }
 
-/// `number` (digits with at most one point) times `unit_nanos`, cut to whole nanoseconds.
+/// Multiplies `number` (digits with at most one decimal point) by `unit_nanos`, and truncates the result to whole nanoseconds.
 fn scaled(number: &str, unit_nanos: u64) -> Result<i128, ParseDurationError> {
     /// A number with more digits would exceed the longest duration, which is 292 years in nanoseconds.
     const DIGITS_MAX: usize = 20;
@@ -142,7 +142,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 pub fn parse_positive_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
-        Duration::ZERO => Err(format!("{text:?} is not longer than zero")),
+        Duration::ZERO => Err(format!("{text:?} must be longer than zero")),
         duration => Ok(duration),
     }
 }

@@ -58,7 +58,7 @@ pub enum VerifyError {
     #[error("--initial-cluster: {0:?} is not name=URL")]
     NoMember(String),
     #[error(
-        "--initial-cluster has duplicate url {url}, for {first} and for {second}: give each member its own"
+        "--initial-cluster has duplicate url {url}, for {first} and for {second}: give each member its own URL"
     )]
     DuplicateUrl { url: String, first: String, second: String },
     #[error("--initial-cluster has {name}={missing} but missing from --initial-advertise-peer-urls={given}")]
@@ -134,12 +134,12 @@ pub enum VerifyError {
     #[error("the data of a real etcd cannot be taken over: {0}")]
     ForeignData(String),
     #[error(
-        "{0} contains the data of a real etcd that was one of several members, which may differ: take a snapshot with etcdctl, and restore it \
-         for each member with etcdutl into a new --data-dir"
+        "{0} contains the data of a real etcd that was one of several members. The members may have different data, so take a snapshot \
+         with etcdctl. Then restore it for each member with etcdutl into a new --data-dir"
     )]
     ForeignMember(PathBuf),
     #[error(
-        "{0} contains the data of a real etcd that its cluster has removed: use another --data-dir, or empty this one"
+        "{0} contains the data of a real etcd member that was removed from its cluster: use another --data-dir, or empty this directory"
     )]
     ForeignRemoved(PathBuf),
     #[error(
@@ -204,8 +204,9 @@ impl Etcd {
         let first_start = FirstStart::of(&flags)?;
         let gates = flags.gates()?;
         let without_effect = gates.switched().filter(|gate| !gate.name.starts_with("LeaseCheckpoint"));
-        warnings
-            .extend(without_effect.map(|gate| format!("feature gate {} changes nothing here", gate.name)));
+        warnings.extend(
+            without_effect.map(|gate| format!("feature gate {} has no effect on this server", gate.name)),
+        );
         let endpoint = Endpoint::Raft(Box::new(group::options(&flags, &first_start, &data_dir)?));
         let config = Config {
             endpoint,
@@ -261,8 +262,8 @@ impl Etcd {
                     Duration::ZERO => GRPC_PING_INTERVAL_MIN,
                     interval => interval,
                 }),
-                // On a TLS port that also serves HTTP, etcd has Go's HTTP server in front of gRPC, and that server does not count
-                // pings.
+                // As in etcd, pings are not counted on a TLS port that also serves HTTP. On such a port, etcd puts Go's HTTP server in front
+                // of gRPC, and that server does not count pings.
                 pings_counted_beside_http: false,
                 ..Connections::default()
             },
@@ -288,8 +289,8 @@ impl Etcd {
         })
     }
 
-    /// Creates the data directory, accessible only to its owner. Takes over a directory that a real etcd or
-    /// `etcdutl snapshot restore` has left.
+    /// Creates the data directory, accessible only to its owner. If the directory has the data of a real etcd or of
+    /// `etcdutl snapshot restore`, takes that data over.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or taken over, or if it is new and the flags do not describe a valid cluster.
@@ -592,7 +593,7 @@ mod tests {
             members[0].peer_urls.clone()
         };
         let host = default_address().map_or_else(|| "localhost".to_owned(), |address| address.to_string());
-        // Without a default route, the default URL is kept with its port.
+        // If the machine has no default route, the default URL stays as it is, including its port.
         let port = if host == "localhost" { 2380 } else { 7 };
         assert_eq!(found("http://0.0.0.0:7", ""), [format!("http://{host}:{port}")]);
         assert_eq!(found("http://0.0.0.0:7", "http://b:7"), ["http://b:7"]);

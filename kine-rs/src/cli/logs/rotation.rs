@@ -196,7 +196,8 @@ impl<'a> Names<'a> {
         self.dir.join(format!("{}-{stamp}{}", self.stem, self.extension))
     }
 
-    /// A name for a rotated file, with the time `at` or the first later time that is unused. So no rotated file replaces another.
+    /// Returns an unused name for a rotated file, so that no rotated file replaces another. The name contains the time `at`, or a
+    /// slightly later time if that name is taken.
     fn free_backup(&self, mut at: OffsetDateTime) -> PathBuf {
         loop {
             let path = self.backup(at);

@@ -37,7 +37,7 @@ pub struct Calls {
     taken_over: TakenOver,
 }
 
-/// The session that takes over a connection after its last HTTP response.
+/// A slot for the session, such as a WebSocket, that takes over a connection after its last HTTP response.
 #[derive(Clone, Default)]
 pub struct TakenOver(Arc<Mutex<Option<Session>>>);
 
@@ -53,7 +53,7 @@ impl Calls {
         Calls { services, arrivals: Arc::new(arrivals), taken_over: TakenOver::default() }
     }
 
-    /// Returns the `Calls` for one connection, and the slot for a session that takes the connection over.
+    /// Returns the `Calls` for one connection, and a slot in which a WebSocket session can register to take over the connection.
     pub fn of_client(self, client: Client) -> (Self, TakenOver) {
         let taken_over = TakenOver::default();
         let services = self.services.of_client(client);

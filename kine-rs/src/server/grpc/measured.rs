@@ -52,7 +52,7 @@ struct Counted {
     /// Bytes of the body received so far. For a stream, only messages above `UNCOUNTED_BYTES_MAX` count.
     arrived: usize,
     covered: GrowingReserve,
-    /// The time limit for the rest of the body. It is set once the request is large enough to reserve memory.
+    /// The time limit for the rest of the body. It is set only once the request is so large that memory is reserved for it.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -68,7 +68,7 @@ pub struct Arrivals {
 }
 
 impl Arrivals {
-    /// The limits for another connection.
+    /// Returns the same limits for another connection, with that connection's own shares of the memory budgets.
     pub fn of_connection(&self) -> Self {
         Arrivals { share: self.share.another(), streams: self.streams.another(), ..self.clone() }
     }
@@ -130,8 +130,8 @@ impl Counted {
         Ok(())
     }
 
-    /// Reserves memory for a message of a stream. The reservation lasts until the stream ends, because the key of a watch and the
-    /// buffers can stay in memory that long.
+    /// Reserves memory for a message of a stream. The reservation lasts until the stream ends, because data from the message (such
+    /// as the key of a watch) and the stream's buffers can stay in memory that long.
     fn cover_streamed(&mut self, length: usize) -> Result<(), Exhausted> {
         if length > UNCOUNTED_BYTES_MAX {
             self.arrived += length;

@@ -166,8 +166,8 @@ fn answer(
     Box::pin(async move { Ok(attach(answer.await?, attached)) })
 }
 
-/// Answers a lock or election call, which can last as long as its client likes. The call keeps the lock's or election's name from
-/// its request, so the request's memory stays reserved.
+/// Answers a lock or election call, which can last as long as its client likes. The call keeps using the name of the lock or
+/// election, which is part of the request. So the request's memory stays reserved.
 fn answer_waiting<S>(mut service: S, request: Request<Received>, attached: Attached) -> ResponseFuture
 where
     S: Service<Request<Received>, Response = Response<Body>, Error = Infallible, Future: Send>

@@ -153,7 +153,8 @@ async fn stream(mut messages: Messages, output: MessageDescriptor) -> Response<B
 
 type Pieces = Pin<Box<dyn Stream<Item = Result<Frame<Bytes>, Status>> + Send>>;
 
-/// Converts a message to JSON piece by piece, after `Messages::begin` has returned its length. An error aborts the body.
+/// Converts a large message to JSON piece by piece. Call it after `Messages::begin` has returned the message's length. An error
+/// aborts the response body.
 fn long(mut messages: Messages, output: MessageDescriptor, length: usize) -> Pieces {
     Box::pin(async_stream::try_stream! {
         let mut transcoder = Transcoder::new(output, length);

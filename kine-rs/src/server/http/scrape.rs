@@ -94,7 +94,7 @@ impl Now {
     }
 
     /// Metrics that etcd's dashboards and alerts use, for a store that is not replicated. They are constant, because such a store
-    /// has elected itself once, sends no heartbeats, and always has a leader for its reads.
+    /// is always its own leader: it counts one election, and sends no heartbeats.
     fn of_one_member(&self) {
         self.counter("etcd_server_leader_changes_seen_total", "Changes of the leader", 1.0);
         for (name, help) in [

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// A client that sends nothing for this long is assumed to be waiting for the answer, for example before it sends the next request
-/// of a stream.
+/// If a client sends nothing for this long, we assume that it is waiting for the answer. For example, the client of a stream
+/// may wait for an answer before it sends its next request.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The request body that the handler gets. When the handler drops it, the body is passed back to `Unread`.
@@ -32,8 +32,8 @@ pub fn lend(body: Incoming) -> (LentBody, Unread) {
 }
 
 impl Unread {
-    /// Reads and discards the rest of the body, unless a streaming response still needs it. Gives up after `time_max` even if the
-    /// client keeps sending, because the response holds memory meanwhile.
+    /// Reads and discards the rest of the body, unless a streaming response still needs it. Stops after `time_max` even if the
+    /// client keeps sending, because the unsent response holds memory all that time.
     pub async fn discard(mut self, time_max: Duration) {
         if let Ok(mut body) = self.0.try_recv() {
             let rest = async { while let Ok(Some(Ok(_))) = timeout(SILENCE_MAX, body.frame()).await {} };

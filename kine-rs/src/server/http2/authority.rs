@@ -20,7 +20,7 @@ const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// Flags of a HEADERS frame, each with the number of bytes that the flag adds before the header block.
 const PREFIXES: [(u8, usize); 2] = [(0x08, 1), (0x20, 5)];
 
-/// True if the authority is the mask that has replaced an invalid authority.
+/// True if the authority is the placeholder (a run of `MASK` bytes) that this module puts in place of an invalid authority.
 pub fn is_masked(authority: &Authority) -> bool {
     authority.as_str().bytes().all(|byte| byte == MASK)
 }

@@ -21,24 +21,24 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Most bytes that wait for the end of a turn. A full buffer is written at once. The buffer has room for one piece of a long
-/// reply, with its frame headers.
+/// Most bytes that are buffered until the current poll of the connection (its turn) ends. A full buffer is written at once. The
+/// buffer has room for one piece of a long reply, with its frame headers.
 const WAITING_BYTES_MAX: usize = PIECE_BYTES + PIECE_BYTES / 16;
-/// A connection waits one more turn for further replies if it has at least `BUSY_REQUESTS_MIN` requests in flight and has
-/// gathered fewer than `BUSY_BYTES_MAX` bytes. One request is not enough, because kube-apiserver has a watch on each
-/// connection.
+/// A connection delays its write by one more poll, to collect further replies, if it has at least `BUSY_REQUESTS_MIN` requests in
+/// flight and has buffered fewer than `BUSY_BYTES_MAX` bytes. One request does not make a connection busy, because kube-apiserver
+/// always has a watch on each connection.
 const BUSY_REQUESTS_MIN: usize = 2;
 const BUSY_BYTES_MAX: usize = 16 << 10;
-/// Most bytes that may be buffered for all clients that do not read. Above this limit, writes go directly to the stream.
+/// Most bytes that may be buffered in total for clients that do not read. Above this limit, writes go directly to the stream.
 const KEPT_BYTES_MAX: usize = 32 << 20;
 static KEPT_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    /// A spare buffer for the next turn on this thread, so that idle connections need no buffer of their own.
+    /// A spare buffer for the next connection that this thread polls, so that idle connections need no buffer of their own.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// A connection's stream, which buffers the writes of each turn.
+/// A connection's stream. It buffers the writes that are made during one poll of the connection (a turn).
 pub struct Gathering<S>(Arc<Mutex<Gathered<S>>>);
 
 /// Polls the connection that writes to a [`Gathering`] stream. Each poll is one turn.
@@ -55,7 +55,7 @@ struct Gathered<S> {
     in_turn: bool,
     /// The bytes that this connection has added to `KEPT_BYTES`.
     kept: usize,
-    /// An error from the write after a turn. The next operation on the stream returns it.
+    /// An error from writing the buffer after a poll of the connection. The next operation on the stream returns this error.
     failed: Option<io::Error>,
 }
 
@@ -67,7 +67,7 @@ pub fn gather<S>(stream: S, requests: Arc<Connection>) -> (Gathering<S>, Turns<S
 }
 
 impl<S: AsyncWrite + Unpin> Turns<S> {
-    /// Polls a connection to its end, and writes the gathered frames after each turn.
+    /// Runs a connection to its end, and writes the buffered frames after each poll.
     pub async fn give<F: Future>(&self, mut connection: Pin<&mut F>) -> F::Output {
         let mut has_waited = false;
         std::future::poll_fn(|context| {

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 /// Index of the name `:authority` in the static table.
 const AUTHORITY: usize = 1;
-/// Visible ASCII characters, grouped by the length of their Huffman code, from 5 bits on. The code is canonical, so the
-/// characters have consecutive codes in this order.
+/// Visible ASCII characters, grouped by the length of their Huffman code. The first group has 5 bits. The code is canonical, so
+/// the characters have consecutive codes in this order.
 const BY_CODE_LENGTH: [&[u8]; 11] = [
     b"012aceiost",
     b" %-./3456789=A_bdfghlmnpru",

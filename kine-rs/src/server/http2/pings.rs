@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// Strikes that are tolerated. One more ends the connection.
+/// Number of too early pings (strikes) that are tolerated. One more ends the connection.
 const STRIKES_MAX: u32 = 2;
 /// The shortest allowed time between two pings while no request is in flight. This is gRPC's default.
 const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(2 * 60 * 60);

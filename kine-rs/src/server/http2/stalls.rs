@@ -73,13 +73,13 @@ impl Watch {
         Watch { held, seen, stall_max, look: Box::pin(tokio::time::sleep(stall_max)) }
     }
 
-    /// Ready when the connection holds pieces of the reply, and has sent none of them for `stall_max`.
+    /// Ready when pieces of the reply are queued in the connection, and none of them was sent during the last `stall_max`.
     fn poll_stalled(&mut self, context: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.look.as_mut().poll(context));
             let now = self.held.progress();
             if now.out > 0 && now.written == self.seen.written {
-                tracing::debug!("resetting a stream: its client does not read");
+                tracing::debug!("resetting a stream: its client does not read the response");
                 return Poll::Ready(());
             }
             self.seen = now;
@@ -88,7 +88,7 @@ impl Watch {
     }
 }
 
-/// A stream whose writes fail if they are blocked for too long while one of the connection's replies holds memory.
+/// A stream whose writes have a time limit. The limit applies only while one of the connection's replies holds reserved memory.
 pub struct Draining<S> {
     stream: S,
     connection: Arc<Connection>,

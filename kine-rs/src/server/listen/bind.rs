@@ -28,7 +28,7 @@ pub enum Bound {
     Tcp(TcpListener),
     /// The socket file is removed when the listener is dropped.
     Unix(UnixListener, PathBuf),
-    /// A clone of another owner's listener. The socket stays open when this clone is dropped.
+    /// A clone of a listener that other code owns. The socket stays open when this clone is dropped.
     Lent(UnixListener),
     /// The raft group owns the listener, and passes on the connections of callers that are not members.
     Members(Mutex<mpsc::Receiver<raftstore::Socket>>),

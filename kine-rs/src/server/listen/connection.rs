@@ -33,9 +33,9 @@ const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// lease renewals. h2's budget for such frames is half of the connection's window, and each frame counts as up to 256 bytes.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 3 << 20;
-/// Most streams that a client may reset before hyper has accepted them, and most streams that may be reset for the client's
-/// errors. Above this limit the connection is closed ("rapid reset", CVE-2023-44487 and related attacks). A normal burst of
-/// cancelled requests resets far fewer streams.
+/// Limit on two counts: streams that a client resets before hyper has accepted them, and streams that the server resets because
+/// of the client's errors. Above this limit the connection is closed ("rapid reset", CVE-2023-44487 and related attacks). A normal
+/// burst of cancelled requests resets far fewer streams.
 const RESETS_PENDING_MAX: usize = 1024;
 const RESETS_FOR_ERRORS_MAX: usize = 1024;
 /// Largest decoded size of one request's headers. This also bounds the number of CONTINUATION frames.

@@ -29,7 +29,7 @@ pub fn raise_limit(connections_max: usize, member_files: usize) -> usize {
         tracing::warn!(
             files,
             connections,
-            "the hard limit of open files (ulimit -Hn) allows few connections"
+            "the hard limit of open files (ulimit -Hn) is low, so the server can accept only few connections"
         );
     }
     connections

@@ -11,7 +11,7 @@ pub struct Slots {
     total: usize,
     /// Wakes every connection, so that it closes if it is idle.
     pub wanted: Notify,
-    /// The time of the last wake-up. Wake-ups are at least `idle_max` apart.
+    /// The time at which idle connections were last asked to close. They are asked at most once per `idle_max`.
     asked: Mutex<Option<Instant>>,
     idle_max: Duration,
 }

@@ -31,13 +31,13 @@ pub enum TlsError {
     Pair { cert: PathBuf, key: PathBuf, error: rustls::Error },
     #[error(transparent)]
     Clients(#[from] raftstore::TlsError),
-    #[error("client host name {0:?} is not a name a certificate can have")]
+    #[error("client host name {0:?} is not a valid name for a certificate")]
     Hostname(String),
     #[error("unexpected TLS cipher suite {0:?}")]
     CipherSuite(String),
-    #[error("none of the TLS cipher suites given is offered here, and TLS 1.3 is not allowed: {0:?}")]
+    #[error("this server supports none of the given TLS cipher suites, and TLS 1.3 is not allowed: {0:?}")]
     NoCipherSuite(Vec<String>),
-    #[error("no TLS version is allowed: the lowest is above the highest")]
+    #[error("no TLS version is allowed: the minimum version is above the maximum version")]
     NoVersion,
     #[error("a certificate for {dir} could not be made: {detail}")]
     SelfSigned { dir: PathBuf, detail: String },

@@ -20,7 +20,7 @@ const BYTES_PER_INTERVAL: u64 = 64 << 20;
 /// Time for a member to catch up and to hash `BYTES_PER_INTERVAL` bytes.
 const HASHED_WITHIN: Duration = Duration::from_secs(20);
 /// Most attempts to find a majority with the same hash. An attempt can fail because a member is starting, or because a compaction
-/// happens meanwhile.
+/// happens during the attempt.
 const POLLS_MAX: usize = 3;
 const POLL_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
@@ -51,7 +51,7 @@ pub async fn run(store: Store, group: Handle, interval: Duration) {
                 revision = there.revision,
                 here = here.hash,
                 leader = there.hash,
-                "the data of this member differs from the leader's, and no majority of members agrees with either copy: changes are \
+                "the data of this member differs from the leader's, and no majority of members agrees with either copy. Changes are \
                  refused (alarm CORRUPT). Start the other members, or remove the damaged member. Then clear the alarm"
             );
             leader::report_corrupt(&group).await;
@@ -70,7 +70,8 @@ pub async fn serve(store: &Store, body: &[u8]) -> Option<Bytes> {
     Some(own_hash(store, Some(i64::from_be_bytes(revision.try_into().ok()?))).await?.encode_to_vec().into())
 }
 
-/// Begins the repair of this member or of the leader, if a majority has other data. Returns false if there is no majority.
+/// Checks whether this member's data or the leader's data differs from the majority's, and begins to repair the member that
+/// differs. Returns false if there is no majority.
 async fn examine(store: &Store, group: &Handle) -> bool {
     for _ in 0..POLLS_MAX {
         if group.differs() {

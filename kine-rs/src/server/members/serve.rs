@@ -22,7 +22,7 @@ pub async fn run(api: Api, mut requests: mpsc::Receiver<PeerRequest>) {
     while let Some(PeerRequest { body, answer }) = requests.recv().await {
         while tasks.try_join_next().is_some() {}
         if body.is_empty() {
-            // The raft log sends an empty request to check that the serving threads still respond.
+            // An empty request is a check from the raft log that the serving threads still respond.
             answer(body);
             continue;
         }

@@ -205,8 +205,8 @@ async fn use_forgotten_login(members: &[Running]) {
     put(&login.token).await.unwrap();
 }
 
-/// The leader's services, set up to serve a request that is sent for the second time. The forwarding member does not know
-/// whether an earlier leader has executed the request.
+/// The leader's services, set up to serve a request that is sent for the second time. In that situation, the forwarding member
+/// does not know whether an earlier leader has executed the request.
 fn repeated(leader: &Running) -> Api {
     let request = RequestId { member: 1, number: 1 };
     let forwarded = Forwarded { request, since: 0, is_repeated: true, wants_small_reply: false };

@@ -32,7 +32,7 @@ pub struct Answers {
     order: VecDeque<(u64, RequestId)>,
     /// Size of the replies.
     bytes: usize,
-    /// All replies after this log index are known.
+    /// This member has the replies to all requests that took effect after this log index.
     complete_after: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The invariants between the driver's state and the structures that follow it: the stored rows, and the deadlines of leases.
+//! Checks that the stored rows and the deadlines of leases are consistent with the driver's state.
 
 use super::Driver;
 use crate::backend::interface::ScanFrom;

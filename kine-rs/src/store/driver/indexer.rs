@@ -24,24 +24,24 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, channel, sync_channel}
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Fewest new rows for which an image is written. With fewer new rows, a start needs only some milliseconds to read them.
+/// Fewest new rows for which the index is saved again. With fewer new rows, a start needs only some milliseconds to read them.
 const ROWS_MIN: Threshold = Threshold::new(4096, 64);
-/// An image is written when the number of new rows reaches 1 / `VERSIONS_PER_ROW` of the key versions in the index. A restart
-/// then reads at most a fifth of the rows. Each new row causes four key versions to be written to images, which is about a
-/// hundred bytes.
+/// The index is saved again when the number of new rows reaches 1 / `VERSIONS_PER_ROW` of the key versions in the index. A
+/// restart then reads at most a fifth of the rows. On average, saving the index costs four key versions (about a hundred bytes)
+/// per new row.
 const VERSIONS_PER_ROW: u64 = 4;
-/// Time limit for the last image when the store stops. Without this image, the next start reads some more rows.
+/// Time limit for saving the index when the store stops. If the index is not saved, the next start reads some more rows.
 const STOP_MAX: Duration = Duration::from_secs(2);
-/// Tasks that can wait for the thread: putting one image's file in place, and writing the next image.
+/// Number of tasks that can be queued for the thread. One task moves a saved index into place, and one saves the next copy.
 const TASKS_MAX: usize = 2;
 
 pub struct Indexer {
     worker: Worker,
-    /// The first location after the image that the database refers to.
+    /// The first row location that is not covered by the saved index to which the database refers.
     named: Option<Location>,
-    /// The first location after the image that is being written, or that is written but not yet recorded in the database.
+    /// Like `named`, for the saved index that is still being written, or that is written but not yet recorded in the database.
     under_way: Option<Location>,
-    /// The first location after the last image that was begun, even if writing that image failed.
+    /// Like `named`, for the last attempt to save the index, even if that attempt failed.
     begun: Location,
 }
 
@@ -53,12 +53,13 @@ impl Indexer {
         Indexer { worker: Worker::start(store, wake), named: covered, under_way: None, begun }
     }
 
-    /// The location from which tombstones must be kept.
+    /// Tombstones at or after this location must be kept, because the saved index does not include them.
     pub fn covered(&self) -> Location {
         self.named.or(self.under_way).unwrap_or(Location::MAX)
     }
 
-    /// Returns an image that is durable but not yet recorded in the database. The caller must then call `named` or `refused`.
+    /// Returns the id of a saved index (image) that is durable but not yet recorded in the database. The caller must then call
+    /// `named` or `refused`.
     pub fn finished(&mut self) -> Option<ImageId> {
         let written = self.worker.outcome()?;
         if written.is_none() {
@@ -67,19 +68,19 @@ impl Indexer {
         written
     }
 
-    /// Notes that the database now refers to the image that `finished` returned.
+    /// Notes that the database now refers to the saved index that `finished` returned.
     pub fn named(&mut self) {
         self.named = self.under_way.take();
         self.worker.give(Task::Adopt);
     }
 
-    /// Discards the image that `finished` returned, because the image could not be recorded in the database.
+    /// Discards the saved index that `finished` returned, because it could not be recorded in the database.
     pub fn refused(&mut self) {
         self.under_way = None;
         self.worker.give(Task::Discard);
     }
 
-    /// Forgets all images. Called when the store was replaced by another member's store.
+    /// Forgets all saved copies of the index. Called when the store was replaced by another member's store.
     pub fn reset(&mut self) {
         if self.under_way.take().is_some() {
             self.worker.cancel();
@@ -88,7 +89,7 @@ impl Indexer {
         (self.named, self.begun) = (None, State::default().next_location);
     }
 
-    /// Begins an image of `state` if enough rows were written since the last image. `state` must be durable.
+    /// Begins to save the index of `state`, if enough rows were written since it was last saved. `state` must be durable.
     pub fn consider(&mut self, state: &State) {
         let rows = state.next_location.saturating_sub(self.begun);
         if self.under_way.is_none()
@@ -105,8 +106,8 @@ impl Indexer {
         self.worker.give(Task::Write(state.clone()));
     }
 
-    /// Writes an image for the next start, unless there are few rows after the last image. Returns the same as `finished`.
-    /// Blocks for `STOP_MAX` at most.
+    /// Saves the index for the next start, unless only few rows were written since it was last saved. Returns the same as
+    /// `finished`. Blocks for `STOP_MAX` at most.
     pub fn last(&mut self, state: &State) -> Option<ImageId> {
         if self.under_way.take().is_some() {
             self.worker.cancel();
@@ -125,7 +126,7 @@ enum Task {
     Discard,
 }
 
-/// The thread that writes the images.
+/// The thread that writes the saved copies of the index.
 struct Worker {
     /// Setting this to `None` ends the thread.
     tasks: Option<SyncSender<Task>>,
@@ -167,7 +168,7 @@ impl Worker {
                     if let Err(error) = result
                         && !told.load(Ordering::Relaxed)
                     {
-                        tracing::warn!(%error, "cannot update the image of the index, so a restart will read more rows");
+                        tracing::warn!(%error, "cannot update the saved copy of the key index, so a restart will read more rows");
                     }
                 }
             })

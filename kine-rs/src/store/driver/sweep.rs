@@ -2,8 +2,8 @@
 //!
 //! A sweep goes through three stages: a thread finds the locations of garbage in a frozen state; the driver removes these rows in
 //! the order in which they are stored; then their entries are removed from the index. Which rows are garbage depends on the lowest
-//! revision that a reader still holds (`Pins`), and on the image of the index that the next start reads (`Indexer`). A sweep begins
-//! when that revision or that image has advanced.
+//! revision that a reader still holds (`Pins`), and on the saved copy of the index that the next start reads (`Indexer`). A sweep
+//! begins when that revision has advanced, or when a newer copy was saved.
 //!
 //! The driver owns the `Sweep`, and calls `step` after each batch.
 
@@ -22,8 +22,8 @@ const ROWS_IDLE: Threshold = Threshold::new(1024, 32);
 /// Number of index entries that one step examines.
 const ENTRIES: Threshold = Threshold::new(2048, 32);
 
-/// Number of rows that clients write between two steps while the driver is busy. This is a little less than a step removes, so a
-/// sweep lasts nearly until the next compaction and delays commands as little as possible.
+/// Number of rows that clients may write between two steps of a sweep while the driver is busy. This is a little less than one
+/// step removes. So a sweep lasts nearly until the next compaction, and delays commands as little as possible.
 fn rows_between() -> u64 {
     ROWS_BUSY.get() as u64 * 4 / 5
 }
@@ -48,7 +48,7 @@ enum Stage {
         rows: Vec<Location>,
         removed: usize,
     },
-    /// The rows below the location `below` are removed. Their index entries are being removed, from the key `from` on.
+    /// The compacted rows before the location `below` are gone. Their index entries are now being removed, starting at the key `from`.
     Forgetting {
         garbage: Garbage,
         below: Location,

@@ -1,5 +1,5 @@
-//! The driver's upkeep: removing compacted rows (garbage), releasing free space, recording new images of the index in the
-//! database, and testing whether a full disk has space again.
+//! The driver's upkeep: removing compacted rows (garbage), releasing free space, recording newly saved copies of the index in
+//! the database, and testing whether a full disk has space again.
 //!
 //! This work is done in bounded steps between batches, so a command waits for one step at most.
 
@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// If at least this many rows were written between two compactions, their removal is deferred until the next compaction.
 const LATE_ROWS_MIN: Threshold = Threshold::new(100_000, 500);
-/// A lower limit than `LATE_ROWS_MIN`. It applies if the previous interval between compactions also had this many rows. The store
-/// is then busy and is compacted regularly, so the next compaction will come.
+/// Used instead of `LATE_ROWS_MIN` if the previous interval between compactions also had this many rows. The store is then busy
+/// and is compacted regularly, so we can rely on the next compaction.
 const STEADY_ROWS_MIN: Threshold = Threshold::new(10_000, 50);
 
 impl Driver {
@@ -124,7 +124,8 @@ impl Driver {
         if !self.work.sweep.is_behind(Garbage { upto, covered, before }) {
             return true;
         }
-        // Any view loaded from now on is compacted to `upto` or later, so a pin taken meanwhile needs none of the removed rows.
+        // Any view loaded from now on is compacted to `upto` or later. So a pin that is taken during the sweep needs none of the
+        // removed rows.
         let now = Instant::now();
         let hashed = self.hashing.pins.removable(upto, now);
         let removable = self.pins.removable(hashed, now);
@@ -221,14 +222,14 @@ impl Driver {
         self.work.has_space
     }
 
-    /// Makes the next start read a new image of the index, if one was written.
+    /// If a new copy of the index was saved, records it in the database, so that the next start uses that copy.
     fn name_image(&mut self) {
         if let Some(image) = self.indexer.as_mut().and_then(Indexer::finished) {
             self.name(image);
         }
     }
 
-    /// Writes a last image, so that the next start reads no rows.
+    /// Saves the index one last time before the store stops, so that the next start reads no rows.
     pub(super) fn leave_image(&mut self) {
         let published = self.published.load();
         if let Some(image) = self.indexer.as_mut().and_then(|indexer| indexer.last(&published)) {

@@ -30,7 +30,7 @@ impl Store {
         let caller = match caller {
             Ok(caller) => caller,
             Err(refusal) if request.is_repeatable() => return Err(refusal.into()),
-            // An earlier attempt of this request may have taken effect and thereby invalidated the token.
+            // An earlier attempt of this request may have taken effect, and may have made the token invalid.
             Err(refusal) => return Err(unless_repeated(refusal.into(), origin)),
         };
         Ok(match request {
@@ -187,8 +187,8 @@ fn is_repeated(origin: Option<&Origin>) -> bool {
     origin.is_some_and(|origin| origin.forwarded.is_repeated)
 }
 
-/// The error for a write that is refused before the driver has checked whether the write was sent before. If it was sent before,
-/// that earlier attempt may have taken effect.
+/// The error for a write that is refused before the driver has checked for an earlier attempt. If the write is a retry, the
+/// earlier attempt may have taken effect.
 fn unless_repeated(error: ProposeError, origin: Option<&Origin>) -> ProposeError {
     if is_repeated(origin) { ApplyError::Unresolved.into() } else { error }
 }

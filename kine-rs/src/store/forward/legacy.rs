@@ -92,10 +92,10 @@ impl KnownLeader {
         term != 0 && self.0.load(Ordering::Relaxed) == term
     }
 
-    /// Records that the leader of `term` runs the first release, given its answer to a request in the encoding of `wire`.
+    /// Records that the leader of `term` runs the first release. `answer` is its answer to a request in the encoding of `wire`.
     ///
     /// # Errors
-    /// When the member that answered does not lead.
+    /// When the member that answered is not the leader.
     pub fn note(&self, term: u64, answer: Bytes) -> Result<(), ProposeError> {
         if CallAnswer::decode(answer).map_err(unreadable)?.code != Code::Unimplemented as i32 {
             return Err(not_leading());

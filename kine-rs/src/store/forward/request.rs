@@ -37,8 +37,8 @@ pub enum LeaderAnswer {
 }
 
 impl LeaderRequest {
-    /// False for a command that is valid only on the member that made it. Such a command relies on that member's lease deadlines,
-    /// or on the store having no raft group.
+    /// False for a command that is valid only on the member that created it. Such a command relies on that member's lease
+    /// deadlines, or it requires a store without a raft group.
     pub(super) fn may_be_forwarded(&self) -> bool {
         !matches!(
             self,
@@ -54,7 +54,7 @@ impl LeaderRequest {
         matches!(self, LeaderRequest::Command(Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_), _))
     }
 
-    /// True if the request changes nothing that is stored, so that it does not matter whether an earlier attempt was served.
+    /// True if the request changes no stored data. Then it does not matter whether an earlier attempt was served.
     pub(super) fn is_repeatable(&self) -> bool {
         !matches!(self, LeaderRequest::Command(..) | LeaderRequest::ChangeMembers(_))
     }

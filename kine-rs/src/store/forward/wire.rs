@@ -325,7 +325,7 @@ pub(super) fn hash_answer(hashed: Hashed) -> LeaderAnswer {
 }
 
 pub(super) fn unreadable(error: prost::DecodeError) -> ProposeError {
-    tracing::warn!(%error, "the answer of the leader cannot be read");
+    tracing::warn!(%error, "cannot decode the leader's answer to a forwarded request");
     ApplyError::Unresolved.into()
 }
 
@@ -333,7 +333,7 @@ fn with_message(envelope: &impl Message, payload: &impl Message) -> Bytes {
     with_payload(envelope, payload.encoded_len(), |buffer| payload.encode_raw(buffer))
 }
 
-/// Encodes an envelope, and its payload directly behind it, so that large values are copied once.
+/// Encodes an envelope followed directly by its payload, so that large values are copied only once.
 fn with_payload(envelope: &impl Message, length: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let field = key_len(PAYLOAD) + encoded_len_varint(length as u64) + length;
     let mut buffer = Vec::with_capacity(envelope.encoded_len() + field);

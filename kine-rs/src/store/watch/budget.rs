@@ -1,8 +1,8 @@
 //! The memory budget of all watches together. It counts the encoded events and the entries of the queues.
 //!
-//! An event counts once, however many queues it is in, from its encoding until the last queue has sent it. The less memory is
-//! left, the lower is the limit of every queue, so that clients that do not read leave room for clients that do. Nothing waits
-//! for memory: events that don't fit into a queue are read from history later.
+//! An event is counted once, even if it is in several queues. It counts from its encoding until the last queue has sent it. The
+//! limit of every queue shrinks with the free memory, so that clients that do not read leave room for the other clients. Nothing
+//! waits for memory: events that don't fit into a queue are read from history later.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl WatchBudget {
         self.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Wraps bytes so that they count until the last copy is dropped.
+    /// Wraps `bytes` so that they count toward the budget until the last clone is dropped.
     pub(super) fn counted(&self, bytes: Vec<u8>) -> Bytes {
         self.add(bytes.len());
         Bytes::from_owner(Counted { bytes, memory: self.clone() })

@@ -78,7 +78,7 @@ impl Job {
                 Ok(lost) => done.extend(lost),
                 Err(error) => {
                     // The client then resumes its watch from the last revision that it got.
-                    tracing::error!(%error, "closing a watch stream: its history cannot be read");
+                    tracing::error!(%error, "closing a watch stream: cannot read past events from the database");
                     job.queue.close();
                     return None;
                 }
@@ -92,8 +92,8 @@ impl Job {
         Some(done)
     }
 
-    /// Reads one step and queues it for as many watchers as there is room for. Returns the watchers whose next revision was
-    /// compacted meanwhile. Blocks.
+    /// Reads one step of the history, and queues its events for as many watchers as the queue has room for. Returns the watchers
+    /// whose next revision has been compacted. Blocks.
     fn step(&mut self, from: i64, upto: i64) -> Result<Vec<CaughtUp>, ReadError> {
         let (view, pin) = crate::store::pin(&self.pins, &self.published, None);
         let step = match self.read(&view, from, upto) {
@@ -131,7 +131,7 @@ impl Job {
         Ok(lost.collect())
     }
 
-    /// Changes of watched keys from revision `from` on, in whole revisions.
+    /// Reads the changes of watched keys, starting at revision `from`. A revision is never split.
     fn read(&self, view: &ReadView, from: i64, upto: i64) -> Result<Step, ReadError> {
         let block = self.history.block(from, upto)?;
         let mut next = block.next.min(upto + 1);
@@ -173,7 +173,7 @@ impl Behind {
         CaughtUp { watcher: self.watcher, cancelled: self.cancelled, outcome }
     }
 
-    /// Queues one response with all of this watcher's events in the step.
+    /// Queues one response with all events that the step has for this watcher.
     fn feed(
         &self,
         step: &mut Step,

@@ -58,7 +58,7 @@ impl Events {
 }
 
 impl Item {
-    /// Memory of the item's entry in a queue, without the bytes of its events.
+    /// Memory that the item takes in a queue, not counting the bytes of its events.
     pub fn place_bytes(&self) -> usize {
         let own = size_of::<Item>() + size_of::<usize>();
         match self {

@@ -72,7 +72,7 @@ impl HubHandle {
         drop(self.mailbox.send(HubMessage::NotifyAll).await);
     }
 
-    /// Ends the streams that exist. Their clients resume by revision.
+    /// Ends all open streams. Their clients resume their watches from the last revision that they received.
     pub(crate) async fn end_streams(&self) {
         drop(self.mailbox.send(HubMessage::EndStreams).await);
     }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 /// Rows read at once.
 pub(super) const BLOCK_ROWS: Threshold = Threshold::new(1000, 8);
-/// Number of blocks that are cached for other streams, and the most bytes of keys that a cached block may have.
+/// Limits of the cache for other streams: the number of blocks, and the bytes of keys in one block.
 const BLOCKS_MAX: Threshold = Threshold::new(32, 4);
 const BLOCK_KEY_BYTES_MAX: Threshold = Threshold::new(256 << 10, 1 << 10);
 

@@ -38,9 +38,10 @@ use tokio::task::JoinSet;
 
 /// Most messages that may wait for the hub. When the mailbox is full, the driver or the client waits.
 const MAILBOX_MAX: usize = 4096;
-/// Most watchers of all streams. Each takes a few hundred bytes. The last quarter is reserved for streams with few watchers.
+/// Limit on the watchers of all streams together. Each watcher takes a few hundred bytes. The last quarter of the limit is
+/// reserved for streams with few watchers.
 const WATCHERS_MAX: usize = 1 << 20;
-/// Most distinct watched ranges that are neither a key nor a prefix. The last quarter is reserved for streams
+/// Limit on distinct watched ranges that are neither a key nor a prefix. The last quarter of the limit is reserved for streams
 /// with few such ranges.
 const IRREGULAR_RANGES_MAX: usize = 8 << 10;
 /// The events of one revision may take this fraction (one quarter) of the free memory of watches.
@@ -72,7 +73,7 @@ struct Core {
     history: Weak<History>,
     jobs: JoinSet<()>,
     progress_watchers: usize,
-    /// Streams that have asked for progress, each with the revision that clients could read when the stream asked.
+    /// Streams that have requested a progress notification. Each entry has the newest readable revision at the time of the request.
     asked: VecDeque<(i64, u64)>,
     memory: WatchBudget,
     pins: Pins,
@@ -88,7 +89,7 @@ struct Registered {
     behind: BTreeSet<usize>,
     /// Number of the stream's watchers whose range is irregular, i.e. neither a key nor a prefix.
     irregular: usize,
-    /// The highest start revision a watcher was created with.
+    /// The highest start revision of any watcher that was created on this stream.
     latest_start: i64,
     catching_up: bool,
     progress_wanted: bool,
@@ -113,7 +114,7 @@ struct NotInMemory;
 enum Standing {
     Live,
     Behind,
-    /// The watcher's next revision was compacted, and the client was told. The id stays in use until the client
+    /// The watcher's next revision was compacted, and the client was notified. The watch id stays in use until the client
     /// cancels the watch.
     Compacted,
 }
@@ -490,7 +491,7 @@ impl Core {
             {
                 let header = Some(self.identity.header(self.revision));
                 let answer = WatchResponse { header, watch_id: watcher.watch_id, ..Default::default() };
-                // Skip the notification if the queue is full: its events also show progress.
+                // Skip the notification if the queue is full, because the queued events also show progress.
                 registered.queue.try_push(Item::Answer(answer));
             }
         }

@@ -38,7 +38,7 @@ impl Watched {
         matches!(self, Watched::Range { .. }) && self.prefix().is_none()
     }
 
-    /// The prefix this range means, if it is one.
+    /// Returns the prefix if this range covers exactly the keys with one prefix.
     fn prefix(&self) -> Option<&Bytes> {
         match self {
             Watched::Range { start, end: Some(end) } if is_prefix_end(start, end) => Some(start),
@@ -117,15 +117,18 @@ impl Index {
                 (_, None) => self.others.get(watched),
             };
             let found = list.and_then(|list| list.get(*self.places.get(watcher)? as usize));
-            ensure(found == Some(&watcher), "a watcher is listed under its range, at its place")?;
+            ensure(
+                found == Some(&watcher),
+                "a watcher must be listed under its range, at its recorded position",
+            )?;
             count += 1;
         }
         let lists = || self.keys.values().chain(self.prefixes.values()).chain(self.others.values());
         let is_exact = lists().map(Vec::len).sum::<usize>() == count && !lists().any(Vec::is_empty);
-        ensure(is_exact, "only ranges that have watchers are listed")?;
+        ensure(is_exact, "only ranges that have watchers may be listed")?;
         let mut lengths = BTreeMap::new();
         self.prefixes.keys().for_each(|prefix| *lengths.entry(prefix.len()).or_default() += 1);
-        ensure(lengths == self.lengths, "watched prefixes are counted by their lengths")
+        ensure(lengths == self.lengths, "the count of watched prefixes of each length must be correct")
     }
 
     /// Number of distinct irregular ranges.

@@ -33,7 +33,7 @@ pub struct Long {
     pub watch_id: i64,
     /// The revision for the response header.
     pub revision: i64,
-    /// The location to continue from, and the number of rows from there on.
+    /// The location of the next row to read, and the number of remaining rows.
     rest: (Location, usize),
     /// Watched changes, without their values.
     changes: VecDeque<KeyChange>,

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 /// Most bytes that may wait in one stream. This bounds the memory held by a client that does not read.
 const BYTES_MAX: Threshold = Threshold::new(8 << 20, 64 << 10);
-/// Bytes that a stream may have waiting even when no memory is left.
+/// Bytes that a stream may always have in its queue, even when the memory budget is used up.
 const SHARE_BYTES: usize = 64 << 10;
 /// A queue may take this fraction (one half) of the free memory.
 const FREE_PART: usize = 2;
@@ -88,7 +88,7 @@ impl Queue {
         fits
     }
 
-    /// Adds events of a watcher unless it was cancelled meanwhile.
+    /// Adds events of a watcher, unless the watcher has been cancelled.
     pub(super) fn push_unless(&self, cancelled: &AtomicBool, item: Outgoing) {
         let mut state = self.lock();
         if !cancelled.load(Ordering::Acquire) {
@@ -197,7 +197,7 @@ impl Queue {
         state.bytes <= self.bytes_max() / 2
     }
 
-    /// Bytes that may wait now.
+    /// The current limit on the bytes in this queue.
     fn bytes_max(&self) -> usize {
         (self.memory.free() / FREE_PART).clamp(SHARE_BYTES, BYTES_MAX.get())
     }

@@ -1,4 +1,4 @@
-//! The newest changesets in memory: a watcher only a little behind is fed from here.
+//! Keeps the newest changesets in memory. A watcher that is only a little behind gets its events from here.
 
 use super::budget::WatchBudget;
 use super::by_key::ByKey;
@@ -13,7 +13,8 @@ use proto::mvccpb::KeyValue;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Limits on the number and the bytes of the changes kept in memory, so that a watcher only a little behind needs no disk.
+/// Limits on the number and the size of the changes kept in memory. A watcher that is only a little behind gets these changes
+/// without a disk read.
 const RECENT_CHANGES_MAX: Threshold = Threshold::new(4 << 10, 256);
 const RECENT_BYTES_MAX: Threshold = Threshold::new(2 << 20, 256 << 10);
 /// The approximate number of runs (groups of successive changesets) into which the recent changes are divided.
@@ -74,7 +75,7 @@ pub(super) struct Run {
     by_key: Option<ByKey<Place>>,
 }
 
-/// Number of an entry in its run, and number of a change in the entry.
+/// Position of a change: the index of its entry in the run, and its index in that entry.
 pub(super) type Place = (u32, u32);
 
 impl RecentChanges {
@@ -109,10 +110,10 @@ impl RecentChanges {
     pub(super) fn check(&self) -> Result<(), Broken> {
         let entries = || self.runs.iter().flat_map(|run| &run.entries);
         let ascend = entries().map(|entry| entry.changeset.revision).is_sorted_by(|one, next| one < next);
-        ensure(ascend, "recent changes are in the order of their revisions")?;
+        ensure(ascend, "recent changes must be in the order of their revisions")?;
         let are_counted = self.changes == entries().map(|entry| entry.changeset.changes.len()).sum::<usize>()
             && self.bytes == self.runs.iter().map(|run| run.bytes).sum::<usize>();
-        ensure(are_counted, "recent changes are counted against their budget")
+        ensure(are_counted, "the recorded number and size of the recent changes must be correct")
     }
 
     pub(super) fn reaches(&self, revision: i64) -> bool {

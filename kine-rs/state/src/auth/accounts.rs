@@ -27,7 +27,7 @@ pub(super) struct Account {
     reach: Reach,
 }
 
-/// Permissions that the roles of a user give.
+/// The keys that a user may access through all of the user's roles.
 #[derive(Clone, Debug)]
 enum Reach {
     Everything,

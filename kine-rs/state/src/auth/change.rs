@@ -77,7 +77,7 @@ impl AccountChange {
 #[derive(Debug, Default)]
 pub struct Touched {
     pub records: Vec<Record>,
-    /// Logins that the change ends.
+    /// The login sessions that the change invalidates.
     pub ended: Option<SessionChange>,
 }
 

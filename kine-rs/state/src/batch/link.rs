@@ -21,11 +21,11 @@ pub struct Link {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Discontinuity {
-    #[error("it follows revision {theirs}, and this member is at revision {own}")]
+    #[error("the entry follows revision {theirs}, but this member is at revision {own}")]
     Revision { theirs: i64, own: i64 },
-    #[error("its rows begin at location {theirs}, and the next row of this member is {own}")]
+    #[error("the entry's first row has the number {theirs}, but this member expects row {own}")]
     Location { theirs: Location, own: Location },
-    #[error("it follows other changes up to revision {0} than this member has")]
+    #[error("the entry's history up to revision {0} differs from this member's history")]
     Checksum(i64),
 }
 
@@ -52,7 +52,7 @@ impl Link {
         }
     }
 
-    /// The end of the history after a batch with this encoding.
+    /// Returns the link that the next batch must continue. `encoded` is the encoding of `batch`.
     pub fn after(self, batch: &Batch, encoded: &[u8]) -> Link {
         let last = batch.rows.last().map(|row| row.version);
         let floors = batch.records.iter().filter_map(|record| match record {

@@ -35,9 +35,9 @@ pub enum MalformedBatch {
     Record(#[from] MalformedRecord),
     #[error("bucket {bucket} has a record that this release does not know; update this member")]
     UnknownRecord { bucket: i64 },
-    #[error("a short key refers to more bytes than the key before it has")]
+    #[error("a prefix-compressed key is invalid: its shared prefix is longer than the previous key")]
     ShortKey,
-    #[error("the rows begin at location {0}, which no store reaches")]
+    #[error("the first row of the batch has the number {0}, which is too high to be valid")]
     Location(u64),
 }
 
@@ -105,7 +105,8 @@ fn short_keys() -> WireRecord {
     WireRecord { bucket: Bucket::Meta as i64, key: SHORT_KEYS.to_vec(), value: None }
 }
 
-/// With a token, a login begins. Without a token, the logins of `user` end, or those of all users if `user` is `None`.
+/// A change of login sessions. With a token, it starts a session. Without a token, it ends the sessions of `user`, or those of
+/// all users if `user` is `None`.
 #[derive(Clone, PartialEq, Message)]
 struct WireSession {
     #[prost(string, optional, tag = "1")]

@@ -1,8 +1,8 @@
 //! Applies a batch that was evaluated elsewhere: by another member, or by this process before its last restart.
 //!
-//! Rows that compaction has dropped since may be missing from the batch, except for tombstones that are newer than the image of
-//! the index (see `Garbage`). If a put is missing, the key's previous version appears to end later than it did. No read can
-//! notice this, because the row after the missing put is at or below the compact revision.
+//! The batch may lack rows that compaction has dropped. It never lacks tombstones that are newer than the saved copy of the index
+//! (see `Garbage`). If a put is missing, the key's previous version appears to end later than it did. No read can notice this,
+//! because the row after the missing put is at or below the compact revision.
 
 use super::State;
 use crate::batch::{Batch, Changeset, Changesets, Row};

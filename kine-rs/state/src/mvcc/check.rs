@@ -19,9 +19,9 @@ impl State {
         while attached.next().is_some() {
             let (lease, key) = (lease_of(attached.key()), &attached.key()[8..]);
             let has_lease = self.live.get(key).is_some_and(|live| live.lease == lease);
-            ensure(has_lease, "a key that is attached to a lease exists, and has this lease")?;
+            ensure(has_lease, "a key that is attached to a lease must exist, and must refer to that lease")?;
         }
-        ensure(self.last_gap().is_none(), "the history of a key has no gap above the compact revision")
+        ensure(self.last_gap().is_none(), "the history of a key must have no gap above the compact revision")
     }
 
     /// Returns the revision of the newest gap in the history of any key. Reads below that revision would be wrong.
@@ -36,7 +36,7 @@ impl State {
         };
         let (mut past_key, mut open_key) = (Vec::new(), Vec::new());
         let (mut past, mut newest) = (next_past(&mut past_key), live.next());
-        // If another version of `open_key` must follow, `open` is the revision at which the last seen version ends.
+        // `open` is the revision at which the last visited version of `open_key` ends. It is set only if another version must follow.
         let (mut gap, mut open) = (None, None);
         loop {
             let older = past.filter(|_| newest.is_none() || past_key.as_slice() <= live.key());

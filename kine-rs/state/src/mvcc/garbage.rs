@@ -13,12 +13,12 @@ use super::{Location, State, Version};
 /// The bounds that decide which past versions are garbage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Garbage {
-    /// A compacted revision below which no reader looks: versions that end at or before it are invisible.
+    /// A compacted revision. No reader needs an older revision, so versions that end at or before it are invisible.
     pub upto: i64,
-    /// Tombstones from this location on are kept. They are newer than the index image (the saved copy of the index) that the
+    /// Tombstones at or after this location are kept. They are newer than the index image (the saved copy of the index) that the
     /// next start reads. Without these tombstones, a deleted key that is still in the image would reappear.
     pub covered: Location,
-    /// All rows from this location on are left for a later compaction.
+    /// All rows at or after this location are left for a later compaction.
     pub before: Location,
 }
 
@@ -40,7 +40,7 @@ impl State {
             || self.get_at(key, compacted).is_some_and(|kept| kept.location == version.location)
     }
 
-    /// Returns up to `locations_max` of the lowest locations of garbage, in ascending order. Walks the history of all keys.
+    /// Returns the locations of the oldest garbage rows in ascending order, at most `locations_max`. Walks the history of all keys.
     pub fn garbage(&self, garbage: Garbage, locations_max: usize) -> Vec<Location> {
         let mut found = Vec::new();
         let mut history = self.history.scan(Span::ALL, |ends| ends.min <= garbage.upto);

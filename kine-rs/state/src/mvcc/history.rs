@@ -82,8 +82,8 @@ pub(super) fn put_history_key(out: &mut Vec<u8>, key: &[u8], location: Location)
     out.extend_from_slice(&location.to_be_bytes());
 }
 
-/// Returns a bound that sorts below the history keys of `key` and of all greater keys, and above the history keys of all
-/// smaller keys.
+/// Returns a bound between history keys. The history keys of all smaller keys sort below it. Those of `key` and of all
+/// greater keys sort above it.
 pub(super) fn history_bound(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 2);
     put_escaped(&mut out, key);

@@ -14,7 +14,8 @@ use crate::threshold::Threshold;
 use std::io::{self, Read, Write};
 
 const MAGIC: &[u8; 8] = b"kineindx";
-/// An image of format 1 has a fourth tree. This release does not read such an image, and reads all rows instead.
+/// Format of the index image (the saved copy of the index). Format 1 has a fourth tree. This release does not read format 1,
+/// and reads all rows instead.
 pub const FORMAT: u32 = 2;
 const HEADER_BYTES: usize = 64;
 const BLOCK_HEADER_BYTES: usize = 12;
@@ -25,7 +26,7 @@ const BLOCK_BYTES: Threshold = Threshold::new(256 << 10, 1024);
 const HISTORY_KEY_BYTES_MIN: usize = 10;
 const ATTACHED_KEY_BYTES_MIN: usize = 8;
 
-/// Random id of an image.
+/// Random id of an index image (a saved copy of the index).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageId(pub [u8; 16]);
 
@@ -33,17 +34,17 @@ pub struct ImageId(pub [u8; 16]);
 pub enum ImageError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it is not an index")]
+    #[error("the file is not a saved key index")]
     Foreign,
-    #[error("it has format {found}, this release reads {FORMAT}")]
+    #[error("the file has format {found}, but this release reads only format {FORMAT}")]
     Format { found: u32 },
-    #[error("it belongs to another state of the database")]
+    #[error("the file was saved for a different state of the database")]
     OtherId,
-    #[error("it is damaged in {0}")]
+    #[error("the file is damaged in {0}")]
     Damaged(Part),
 }
 
-/// Damaged part of an image.
+/// The damaged part of an index image (a saved copy of the index).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Header,
@@ -161,7 +162,7 @@ fn number(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// The checksum covers the image's id and the position of the block, so that no block can be taken for another.
+/// The checksum covers the id of the saved index and the block's position, so that no block can be mistaken for another block.
 fn checksum(id: ImageId, number: u64, block: &[u8]) -> u32 {
     let place = crc32c::crc32c_append(crc32c::crc32c(&id.0), &number.to_be_bytes());
     let head = crc32c::crc32c_append(place, &block[..8]);
@@ -206,7 +207,7 @@ impl<W: Write> Blocks<'_, W> {
     }
 }
 
-/// Reads the whole image `id`. The state has no leases, alarms or users, and has the compact revision that is in the image.
+/// Reads the saved index with this `id`. The returned state has no leases, alarms or users. Its compact revision is the saved one.
 pub fn read(id: ImageId, input: &mut impl Read) -> Result<State, ImageError> {
     let mut bytes = [0; HEADER_BYTES];
     match input.read_exact(&mut bytes) {
@@ -341,7 +342,7 @@ mod tests {
         read(ID, &mut bytes)
     }
 
-    /// Formats the parts of a state that an image stores.
+    /// Formats the parts of a state that are stored in a saved index.
     fn content(state: &State) -> String {
         let State { revision, compact_revision, next_location, live, history, attached, .. } = state;
         format!("{revision} {compact_revision} {next_location} {live:?} {history:?} {attached:?}")
@@ -432,7 +433,7 @@ mod tests {
         assert!(matches!(read_bytes(&[0; 100]), Err(ImageError::Foreign)));
     }
 
-    /// Builds an image with valid headers and checksums around one block of arbitrary bytes.
+    /// Builds a saved index with valid headers and checksums around one block of arbitrary bytes.
     fn around(section: u8, payload: &[u8]) -> Vec<u8> {
         let header = Header { revision: 100, compact_revision: 50, next_location: 100 };
         let mut bytes = header.encode(ID).to_vec();

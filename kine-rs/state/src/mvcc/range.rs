@@ -133,7 +133,7 @@ fn select<V: Values>(
 /// Keys with their versions, and with their values if the values were needed.
 type Found = Vec<(Bytes, Version, Bytes)>;
 
-/// Bytes of versions that are sorted together, before the versions beyond the request's limit are dropped.
+/// Versions are collected and sorted in groups of this many bytes. After each sort, those beyond the request's limit are dropped.
 const TOGETHER_BYTES: usize = 1 << 20;
 
 /// Returns the versions for a request in the requested order, and whether there are more. Values are loaded only to sort by value.
@@ -234,7 +234,7 @@ pub fn sorting_bytes(state: &State, request: &RangeRequest) -> usize {
     all.min(kept.saturating_mul(2).saturating_add(TOGETHER_BYTES))
 }
 
-/// Versions that a request returns, before any value is loaded. The values can follow in pieces, in this order.
+/// The versions that a range request will return, without their values. The values can be loaded in pieces, in this order.
 pub struct Plan {
     /// Revision of the state.
     pub revision: i64,
@@ -243,7 +243,7 @@ pub struct Plan {
     pub versions: Versions,
 }
 
-/// The versions of a plan.
+/// The versions that a range request will return, see `Plan`.
 pub enum Versions {
     /// The versions are in key order, so they are not listed. They are looked up again, piece by piece, as the reply is written.
     Walked(Walk),
@@ -253,13 +253,13 @@ pub enum Versions {
 /// A walk over the versions that a request returns, which can be paused and resumed.
 #[derive(Clone)]
 pub struct Walk {
-    /// The rest of the request. Its `key` advances as versions are taken.
+    /// The remaining part of the request. Its `key` advances as versions are consumed.
     request: RangeRequest,
     revision: i64,
     left: usize,
 }
 
-/// Plans the answer to `request` on `state`. Values are loaded only to sort by value, and are dropped afterwards.
+/// Selects the versions that answer `request` on `state`. Values are loaded only to sort by value, and are dropped afterwards.
 pub fn plan<V: Values>(
     state: &State,
     request: &RangeRequest,
@@ -444,7 +444,7 @@ mod tests {
     use super::*;
     use std::convert::Infallible;
 
-    /// A source of values that repeat every hundred rows.
+    /// A source of values in which the same value recurs every hundred rows.
     struct Repeated;
 
     impl Values for Repeated {

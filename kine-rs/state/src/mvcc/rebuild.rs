@@ -1,5 +1,5 @@
-//! Builds the index from all rows, when there is no index image. The rows are sorted by key, which shows the live version of each
-//! key and the end of each older version. This is faster than applying the rows one by one, and does no I/O.
+//! Builds the index from all rows, when there is no saved copy of the index. Sorting the rows by key reveals the live version of
+//! each key and the end of each older version. This is faster than applying the rows one by one, and does no I/O.
 
 use super::history::{Past, history_key};
 use super::tree::Tree;

@@ -185,7 +185,7 @@ impl<R: LeafValue> Tree<R> {
         old
     }
 
-    /// Removes the entries from key `from` on for which `unwanted` is true, searching only subtrees that `may_contain` allows.
+    /// Removes the entries for which `unwanted` is true, starting at key `from`. Searches only subtrees that `may_contain` allows.
     /// After `visits_max` entries, it stops at the end of the leaf. Returns the key to continue from, or `None` at the end.
     pub fn extract(
         &mut self,

@@ -155,7 +155,7 @@ impl State {
     }
 }
 
-/// `deleted` is `None` if compaction has dropped the version that the tombstone ended.
+/// `deleted` is the version that was deleted, or `None` if compaction has dropped that version.
 fn tombstone(revision: i64, location: Location, deleted: Option<Version>) -> Past {
     let create_revision = deleted.map_or(revision, |deleted| deleted.create_revision);
     let version = Version { mod_revision: revision, create_revision, location, ..Version::default() };

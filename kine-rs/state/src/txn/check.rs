@@ -53,8 +53,8 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), RequestError> {
     if request.key.is_empty() { Err(RequestError::EmptyKey) } else { Ok(()) }
 }
 
-/// Factor for the total limit: a transaction with all its nested transactions may have this many times the operations of one
-/// level. etcd has no such bound: a request of 660 KB can hold 74,000 operations and stay within etcd's limits.
+/// A transaction and all its nested transactions together may have this many times the operation limit of one level. etcd has no
+/// such total limit: a request of 660 KB can hold 74,000 operations and stay within etcd's limits.
 const NESTED_OPERATIONS: usize = 64;
 
 /// Checks everything except duplicate keys. Returns the number of operations, including nested ones.
@@ -116,7 +116,7 @@ impl<'a> Changes<'a> {
 #[derive(Default)]
 struct Intervals<'a>(BTreeMap<&'a [u8], End<'a>>);
 
-/// The end of an interval. Ends are ordered by the first key that lies beyond them.
+/// The end of an interval. Ends are compared by the first key that is outside the interval.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct End<'a> {
     key: &'a [u8],

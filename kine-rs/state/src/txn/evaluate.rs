@@ -15,13 +15,13 @@ use proto::etcdserverpb::{
 use proto::mvccpb::KeyValue;
 use std::cmp::Ordering;
 
-/// Most memory that the keys and values in one command's reply may take. The limit is needed because the whole reply is built
-/// when the command is evaluated. It must be the same on every member, so it is not configurable.
+/// Memory limit for the keys and values in one command's reply. The limit is needed because the whole reply is built when the
+/// command is evaluated. It must be the same on every member, so it is not configurable.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
-/// Most keys that the compares and ranges of one command may look at, because all other writes wait meanwhile. Looking at this
-/// many keys takes a few tenths of a second.
+/// Limit on the keys that one command may read in its compares and ranges. All other writes wait while the command runs, and
+/// reading this many keys takes a few tenths of a second.
 pub const KEYS_READ_MAX: u64 = 5_000_000;
-/// Most bytes of values that the compares of one command may look at, because all other writes wait meanwhile.
+/// Limit on the bytes of values that one command may compare, because all other writes wait while the command runs.
 pub const COMPARED_BYTES_MAX: usize = 64 << 20;
 /// Bytes that are added to the length of each compared value, because looking the value up takes time, too.
 const LOOKUP_BYTES: usize = 128;
@@ -32,7 +32,7 @@ const COMPARED_TOGETHER_BYTES: usize = 1 << 20;
 pub enum EvaluateError<E> {
     #[error("lease {0} does not exist")]
     LeaseNotFound(i64),
-    #[error("ignore_value or ignore_lease without an existing key")]
+    #[error("the request sets ignore_value or ignore_lease, but the key does not exist")]
     KeyNotFound,
     #[error("the reply would be too large")]
     ReplyTooLarge,
@@ -52,7 +52,7 @@ pub struct TxnPlan {
     pub responses: Vec<Plan>,
 }
 
-/// The evaluation of one command that may write. All its changes get the same revision, one above the state's.
+/// The evaluation of one command that may write. All its changes get the same revision: the state's revision plus one.
 pub struct Transaction<'a, V> {
     state: &'a mut State,
     values: &'a mut V,
@@ -158,7 +158,7 @@ impl<'a, V: Values> Transaction<'a, V> {
         Ok(response)
     }
 
-    /// Plans a transaction that only reads (see `is_read_only`).
+    /// Evaluates a read-only transaction (see `is_read_only`), but does not load the values of its reply yet.
     pub fn plan(&mut self, request: &TxnRequest) -> Result<TxnPlan, EvaluateError<V::Error>> {
         let mut path = Vec::new();
         self.take_path(request, &mut path)?;
@@ -265,7 +265,7 @@ impl<'a, V: Values> Transaction<'a, V> {
         Ok(())
     }
 
-    /// Checks every operation on the path before any runs.
+    /// Checks all operations of the chosen branches (`path`), before any operation runs.
     fn check_path(
         &mut self,
         request: &TxnRequest,
@@ -444,7 +444,7 @@ impl<'a, V: Values> Transaction<'a, V> {
     }
 
     fn record(&mut self, key: Bytes, version: Version, value: Bytes, old: Option<Version>) {
-        // From the first write on, "latest" inside this transaction means its own revision.
+        // After the first write, a read of the latest revision inside this transaction sees the transaction's own revision.
         self.state.revision = self.revision;
         let row = Row { sub: self.rows.len() as i64, key, version, value };
         self.changeset.push(&row, old);
@@ -475,7 +475,7 @@ fn branch(request: &TxnRequest, success: bool) -> &[RequestOp] {
 }
 
 fn holds(compare: &Compare, target: Option<CompareTarget>, kv: &KeyValue) -> bool {
-    // If the union has no value for the target, compare with zero or an empty value. An unknown target compares as equal.
+    // If `target_union` has no value for the target, compare with zero or an empty value. An unknown target compares as equal.
     let ordering = target.map_or(Ordering::Equal, |target| match (target, &compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(wanted))) => kv.version.cmp(wanted),
         (CompareTarget::Version, _) => kv.version.cmp(&0),

@@ -107,8 +107,8 @@ impl Authorities {
         }
     }
 
-    /// Checks a certificate of a kind that webpki would refuse. Returns true if it is valid, and false if it is an ordinary
-    /// certificate, which webpki still has to check.
+    /// Checks a certificate if it is of a kind that webpki would refuse. Returns true if such a certificate is valid. Returns false
+    /// for an ordinary certificate, which webpki still has to check.
     fn vouch_for(
         &self,
         certificate: &CertificateDer<'_>,
@@ -200,7 +200,7 @@ fn check_purpose(certificate: &X509Certificate<'_>, purpose: Purpose) -> Result<
     if is_named { Ok(()) } else { Err(CertificateError::InvalidPurpose) }
 }
 
-/// True if the certificate is an authority's, and its key may sign certificates.
+/// True if this is a CA certificate whose key may sign certificates.
 fn may_sign(certificate: &X509Certificate<'_>) -> bool {
     let is_authority = certificate.version() != X509Version::V3 || certificate.is_ca();
     is_authority
@@ -221,7 +221,7 @@ fn is_signed(
     })
 }
 
-/// Accepts a client whose certificate the authorities vouch for, if it has an allowed name.
+/// Accepts a client if its certificate is trusted by `Authorities` and has an allowed name.
 #[derive(Debug)]
 pub struct ClientVerifier {
     pub authorities: Arc<Authorities>,

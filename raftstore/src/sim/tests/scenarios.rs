@@ -147,7 +147,7 @@ pub fn follows_no_earlier_leader() -> bool {
     answers.iter().all(|answer| answer.term != TERM - 1)
 }
 
-/// An append under the leadership of an earlier term is lost.
+/// An append that was evaluated under the leadership of an earlier term is reported as lost.
 pub fn refuses_old_leadership() -> bool {
     let disk = SimDisk::default();
     let (mut machine, mut log) = start(&disk, vec![Member { id: 1, ..Member::default() }]);

@@ -106,7 +106,7 @@ fn tag_number(tag: &str) -> usize {
     tag.bytes().map(usize::from).sum()
 }
 
-/// The fields of one event. Message and component have a place of their own in the line.
+/// The fields of one event. The message and the component are kept separately, because they have fixed places in the line.
 #[derive(Default)]
 struct Fields {
     message: String,

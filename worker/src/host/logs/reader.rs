@@ -67,7 +67,7 @@ impl Source {
         let last =
             self.files.back().map(|file| file.get_ref().metadata()).transpose()?.map(|last| last.ino());
         let mut newer: Vec<(u64, File)> = Vec::new();
-        // Open the newest first. A rotation between the two opens then shows one file twice instead of hiding a file.
+        // Open the newest file first. If the log is rotated between the two opens, one file is then seen twice, but no file is missed.
         for path in paths.iter().rev() {
             let file = match File::open(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

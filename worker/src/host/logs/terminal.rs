@@ -10,7 +10,7 @@ const ERASE_LINE: &[u8] = b"\r\x1b[K";
 /// The width to assume for a terminal that does not know its size, such as a serial line.
 const DEFAULT_COLUMNS: usize = 80;
 
-/// The message that makes `text` the last line.
+/// Builds the message that replaces the terminal's last line with `text`.
 pub(super) fn last_line(text: &str) -> Vec<u8> {
     format!("\r{text}").into_bytes()
 }

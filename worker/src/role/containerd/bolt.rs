@@ -71,8 +71,8 @@ pub(super) fn check(file: &File) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Returns the newest meta page. The first meta page is at the start of the file. The second is one page further, but the page
-/// size is not known yet.
+/// Returns the newest meta page. The first meta page is at the start of the file. The second meta page follows one page later,
+/// but the page size is not known yet.
 fn newest_meta(file: &File, file_bytes: u64) -> io::Result<Option<Meta>> {
     let mut found = Vec::new();
     for offset in [0].into_iter().chain((10..=16).map(|bits| 1 << bits)) {

@@ -146,7 +146,7 @@ impl Client {
         Client { socket: socket.to_owned(), answer_within: ANSWER_WITHIN }
     }
 
-    /// The settings that a kubelet asks for once, when it starts. They stay encoded, since they are only compared.
+    /// Returns the runtime settings that a kubelet reads only once, at its start. They stay encoded, since they are only compared.
     pub(crate) async fn settings_for_kubelet(&self) -> Option<Vec<u8>> {
         let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/RuntimeConfig");
         self.call(path, ()).await.ok().map(|answer: RuntimeConfigResponse| answer.linux)

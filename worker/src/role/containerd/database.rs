@@ -1,4 +1,4 @@
-//! Sets a damaged database of containerd aside before containerd starts, so that the node comes back after a power cut.
+//! Renames a damaged database of containerd before containerd starts, so that the node recovers after a power cut.
 //!
 //! Invariant: the file is touched only if `bolt` finds damage in it while this process holds the file's lock. The file is renamed last,
 //! so the next start repeats an interrupted repair. The image bundles are imported again because the new database lacks their images.
@@ -17,7 +17,7 @@ use crate::host::paths::Paths;
 use crate::status::problems::{Reporter, Severity};
 
 const METADATA: &str = "io.containerd.metadata.v1.bolt/meta.db";
-/// The start of the name of a file that was set aside.
+/// Prefix of the name that a damaged database file is renamed to.
 const DAMAGED: &str = "meta.db.damaged-";
 /// The directories with the unpacked layers of images and containers. Each has a database of its own, whose keys contain serial
 /// numbers from the main database. A new main database would assign the same numbers again, and they would collide.
@@ -78,7 +78,7 @@ pub(crate) fn damage(paths: &Paths) -> Option<(String, String)> {
     if let Some(message) = describe(root.join(METADATA)) {
         return Some((
             message,
-            "restart k0s, which sets the file aside and imports the image bundles again".to_owned(),
+            "restart k0s, which renames the damaged file and imports the image bundles again".to_owned(),
         ));
     }
     let message = SNAPSHOTTERS.iter().find_map(|name| describe(root.join(name).join(OF_SNAPSHOTTER)))?;

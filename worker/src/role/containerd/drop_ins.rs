@@ -94,7 +94,7 @@ pub(crate) async fn adopt(
         Err(reason) if wanted.is_empty() => return Err(reason),
         Err(reason) => reason,
     };
-    // Fall back to the earlier files. They may fail too, if one of them needs a file that was removed. In that case, begin
+    // Fall back to the earlier drop-ins. They may fail too, if one of them needs a file that was removed. In that case, begin
     // without any drop-ins.
     if used == wanted || containerd.run_with(&used).await.is_err() {
         used.clear();
@@ -127,7 +127,8 @@ pub(crate) async fn adopt(
 mod tests {
     use super::*;
 
-    /// A fake containerd that rejects the text `bad`, and `needs gpu` without `gpu`. It records the texts that it runs with.
+    /// A fake containerd. It rejects a drop-in with the text `bad`, and rejects the text `needs gpu` unless another drop-in has the
+    /// text `gpu`. It records the texts that it runs with.
     struct Containerd(Option<Vec<String>>);
 
     impl Trial for Containerd {

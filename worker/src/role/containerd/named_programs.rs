@@ -1,5 +1,5 @@
-//! Finds programs that are named in containerd's settings or the pod network's, but are missing on this machine. containerd
-//! itself starts without them, so its start does not reveal the mistake.
+//! Finds programs that are named in the settings of containerd or of the pod network, but are missing on this machine. containerd
+//! starts without these programs, so a successful start does not reveal the mistake.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,8 +1,8 @@
 //! Stops the containers of a containerd that has lost its database, and releases the addresses and host ports of their pods.
 //!
-//! containerd would leave them running, and the kubelet would start a second copy of each pod on the same volumes. Invariant: a
-//! process is signalled only if it is a shim that was started with this containerd's socket, or descends from one. A failure is
-//! logged and does not stop the repair.
+//! containerd would leave the containers running, and the kubelet would start a second copy of each pod on the same volumes.
+//! Invariant: a process is signalled only if it is a shim that was started with this containerd's socket, or a descendant of such a
+//! shim. A failure is logged and does not stop the repair.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,8 +34,8 @@ const NETWORK_RECORDS: &str = "/var/lib/cni/results";
 const PLUGINS: &str = "/opt/cni/bin";
 /// This directory has a subdirectory for each pod of this containerd.
 const SANDBOXES: &str = "io.containerd.grpc.v1.cri/sandboxes";
-/// This directory and the next each have an entry for every container that has run since the boot. This directory is below
-/// containerd's run directory.
+/// This directory is below containerd's run directory. It has an entry for every container that has run since the boot, and so
+/// does the directory in the next constant.
 const TASKS: &str = "io.containerd.runtime.v2.task/k8s.io";
 const RUNC_STATES: &str = "/run/containerd/runc/k8s.io";
 
@@ -116,7 +116,8 @@ fn processes() -> BTreeMap<i32, Stat> {
 
 fn is_shim(pid: i32, socket: &Path) -> bool {
     let words = Process::new(pid).and_then(|process| process.cmdline()).unwrap_or_default();
-    // A k0s inside a container has shims with the same arguments, but there the path refers to another socket.
+    // A k0s inside a container has shims with the same arguments, but their socket path refers to another socket. So compare the
+    // pid namespaces too.
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     words.first().is_some_and(|program| program.contains("containerd-shim"))
         && words.windows(2).any(|pair| pair[0] == "-address" && Path::new(&pair[1]) == socket)

@@ -13,7 +13,7 @@ use super::reference::Reference;
 
 /// Limit on the size of a bundle's index, which has a few hundred bytes for each image.
 const LIST_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Decompressing may take 2^30 bytes of memory, as for `zstd --long=30`. Usual archives need 8 to 64 MiB.
+/// Decompressing may use up to 2^30 bytes of memory, as `zstd --long=30` needs. Usual archives need 8 to 64 MiB.
 const WINDOW_LOG_MAX: u32 = 30;
 const HEADER_BYTES: usize = 512;
 
@@ -31,7 +31,7 @@ pub(super) enum Format {
 pub(super) struct Contents {
     /// The image names, spelled as containerd stores them.
     pub names: BTreeSet<String>,
-    /// Number of images without a name that a pod could use.
+    /// Number of images that pods cannot use, because they have no name.
     pub unnamed: usize,
 }
 

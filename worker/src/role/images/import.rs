@@ -178,7 +178,7 @@ impl Import<'_> {
 }
 
 /// Returns the images that currently have these names. Each image also gets a `name@digest` name, so that containerd keeps the
-/// image in case its replacement is broken.
+/// image in case the newly imported image is broken.
 async fn hold_earlier(
     client: &Client,
     names: &BTreeSet<String>,
@@ -195,8 +195,8 @@ async fn hold_earlier(
     Ok(earlier)
 }
 
-/// Gives an image the names that the runtime looks for. Returns the added names that are spelled differently in the bundle. Names
-/// that the bundle lists itself are left alone.
+/// Gives an image the names that the runtime looks for. Returns those added names that differ from the spelling in the bundle. Names
+/// that the bundle itself lists are not changed.
 async fn add_names(
     client: &Client,
     name: &str,
@@ -205,7 +205,8 @@ async fn add_names(
     is_imported: impl Fn(&String) -> bool,
 ) -> Result<Vec<String>, ImportError> {
     let reference = Reference::parse(name);
-    // As after a pull, a pod may name the image by its digest. This name needs no labels: one pinned name pins the image.
+    // Add a name with the digest, as a pull does, because a pod may refer to the image by its digest. This name needs no labels,
+    // because one pinned name is enough to pin the image.
     client.name_image(&reference.with_digest(&target.digest), target).await?;
     let mut aliases = reference.runtime_names();
     aliases.retain(|alias| !listed.contains(alias) && !is_imported(alias));

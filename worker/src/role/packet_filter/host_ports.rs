@@ -1,6 +1,6 @@
-//! Finds running pods whose host ports have no rules, and has the plugin `portmap` add them again. The pods keep running.
+//! Finds running pods whose host ports have no rules, and runs the plugin `portmap` to add the rules again. The pods keep running.
 //!
-//! The runtime caches the input and the result of each pod's CNI call in a file. The call is repeated from that file.
+//! The runtime caches the input and the result of each pod's CNI call in a file. The call is repeated with the input from that file.
 
 use std::ffi::OsStr;
 use std::fs;

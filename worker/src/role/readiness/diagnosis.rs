@@ -1,7 +1,7 @@
-//! Names the reason why a node is not ready, and the remedy, from its Node object and its system pods.
+//! Derives from a node's Node object and system pods why the node is not ready, and what the remedy is.
 //!
-//! Does no I/O. Causes are reported before their effects: for example, a missing image of the pod network rather than a node
-//! without a network.
+//! Does no I/O. Causes are reported before their effects. For example, if the pod network's image is missing, the missing image is
+//! reported, and not the missing network.
 
 use k8s_openapi::jiff::Timestamp;
 use serde_json::Value;
@@ -13,15 +13,17 @@ const NETWORK_PODS: [&str; 3] = ["kube-proxy", "kube-router", "calico-node"];
 const ID_DIGITS: usize = 64;
 /// Label of the pods of `k0s check`.
 pub const CHECK_LABEL: &str = "k0s.k0sproject.io/check";
-/// Time allowed for a new system pod to become ready. The next limit is for a pod that was ready before, and must recover.
+/// Time allowed for a new system pod to become ready. The next constant is the time in which a pod that was ready must recover.
 const STARTS_WITHIN_SECONDS: i64 = 120;
 const RECOVERS_WITHIN_SECONDS: i64 = 20;
-pub const BETWEEN_NODES: &str = "compare `ip route` on both nodes, and let every firewall and network policy between them pass the packets of pods, BGP (port 179) and IP in IP or VXLAN; if a node has just got a new address, kube-router needs up to five minutes to follow";
-/// containerd's error text for a failure that no pod can cause.
+pub const BETWEEN_NODES: &str = "compare `ip route` on both nodes. Every firewall and network policy between the nodes must allow pod \
+ traffic, BGP (port 179), and IP in IP or VXLAN. If a node's address has just changed, kube-router needs up to five minutes to use the \
+ new address";
+/// containerd's error text for a failure of the machine. No pod can cause this failure.
 pub(super) const ROOT_NOT_MOUNTED: &str = "failed to mount rootfs";
 pub(super) const LOCAL_DISK: &str = "put the node's data directory on a local disk or a volume with --data-dir, because containerd cannot mount containers on an overlay or NFS file system";
 const DNS_POD: &str = "kube-dns";
-const IMAGES: &str = "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into `images` in the data directory";
+const IMAGES: &str = "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into the folder `images` in the data directory";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
@@ -82,7 +84,8 @@ impl Seen<'_> {
         let Some(node) = self.node else {
             return Some(waiting(
                 format!("the cluster has no node {}", self.name),
-                "if it was deleted, restart k0s to register it again; otherwise `k0s logs kubelet` says why the kubelet cannot register it",
+                "if the node was deleted, restart k0s to register it again. Otherwise, `k0s logs kubelet` says why the kubelet cannot \
+                 register the node",
             ));
         };
         let ready = condition(node, "Ready");
@@ -220,7 +223,7 @@ pub(super) fn remedy_for_sandbox(error: &str) -> &'static str {
         ),
         (
             "failed to setup network",
-            "see the node's files in /etc/cni/net.d, or delete its pod of the pod network, which installs the plugins again",
+            "see the node's files in /etc/cni/net.d, or delete the network provider's pod on that node, so that the CNI plugins are installed again",
         ),
     ];
     known
@@ -269,7 +272,10 @@ pub fn reason_of_pod(pod: &Value, sandbox_error: Option<&str>) -> Reason {
         }
         Some(error) => waiting(format!("the pod {name} cannot start: {error}"), remedy_for_sandbox(error)),
         None if condition(pod, "PodScheduled")["status"] == "False" => waiting(
-            format!("the pod {name} has no node: {}", text(&condition(pod, "PodScheduled")["message"])),
+            format!(
+                "the pod {name} has no node, because it cannot be scheduled: {}",
+                text(&condition(pod, "PodScheduled")["message"])
+            ),
             "see `k0s kubectl describe nodes`",
         ),
         None => waiting(
@@ -284,8 +290,8 @@ pub fn not_ready(ready: &Value) -> Option<Reason> {
         _ if ready["status"] == "True" => None,
         message if message.contains("NetworkPluginNotReady") => Some(waiting(
             "the node has no pod network",
-            "if a pod kube-router runs on this node, delete it, so that its file in /etc/cni/net.d is written again; with \
-             spec.network.provider: custom, install a pod network",
+            "if a kube-router pod runs on this node, delete the pod, so that its file in /etc/cni/net.d is written again. If \
+             spec.network.provider is custom, install a pod network",
         )),
         message => Some(waiting(format!("the kubelet is not ready: {message}"), "see `k0s logs kubelet`")),
     }

@@ -71,7 +71,7 @@ impl<'a> Host<'a> {
     }
 
     /// Fails if this sandbox error is caused by the file system of the data directory. The type of the file system alone is not a
-    /// fault, because containerd can use any file system with a snapshotter other than the default.
+    /// fault, because containerd can use any file system if another snapshotter is configured.
     pub fn check_file_system(&self, sandbox_error: &str) -> Result<(), Reason> {
         if self.config.own_runtime.is_some() || !sandbox_error.contains(ROOT_NOT_MOUNTED) {
             return Ok(());
@@ -101,7 +101,7 @@ impl<'a> Host<'a> {
         let plugin = |message| {
             waiting(
                 format!("no pod can start: {message}"),
-                "delete this node's pod of the pod network, which then installs its plugins again",
+                "delete the network provider's pod on this node, so that the CNI plugins are installed again",
             )
         };
         let runtime =

@@ -15,7 +15,7 @@ use crate::status::problems::{Reporter, Severity};
 const LOOPBACK: Option<IpAddr> = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
 
 pub(super) struct PodPorts {
-    /// The uid of kube-proxy's pod, and the configuration that this pod has started with.
+    /// The uid of kube-proxy's pod, and the configuration that this pod was started with.
     pub kube_proxy: (String, Value),
     /// Caches the process of each relevant listening socket, by the socket's inode. Finding a process requires reading the
     /// descriptors of all processes.

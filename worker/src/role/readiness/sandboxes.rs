@@ -64,7 +64,7 @@ impl Sandboxes {
     }
 }
 
-/// True if the pod asks for something that can make its own sandbox fail while the sandboxes of other pods work.
+/// True if the pod's spec has a setting that can make its own sandbox fail while the sandboxes of other pods work.
 pub(super) fn may_be_own_fault(pod: &Value, error: &str) -> bool {
     if error.contains(ROOT_NOT_MOUNTED) {
         return false;

@@ -24,7 +24,7 @@ use crate::backup::route::Point;
 use crate::datastore::client::{self, Client};
 use crate::datastore::secrets::{KEYRING, Keyring, Seals};
 
-/// Time for the recorder to write the changes that were made before the command began.
+/// Time limit for the recorder to write the changes that were made before the command began.
 const RECORDED_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const NAMES_IN_A_PAGE: i64 = 5_000;
@@ -42,7 +42,7 @@ enum Item {
     Entry(Entry),
 }
 
-/// The keys that have changed after a requested point in the history, each with the value that it had at that point.
+/// The keys that have changed since the requested point in the history. Each key has its value from that point.
 #[derive(Default)]
 struct Reversal {
     /// The time and revision of the last recorded state up to the requested point. `None` if the history begins after that point.
@@ -59,8 +59,9 @@ fn time_of(milliseconds: i64) -> Timestamp {
 
 fn warn_of_gap(until: Timestamp) {
     tracing::warn!(
-        "this controller's history lacks changes from before {}, because it was not recording or the cluster was restored. For an object \
-         that changed during this gap, only its state after the gap is known. Another controller may have these changes",
+        "this controller's history lacks changes from before {}. Either the controller was not recording for a while, or the cluster was \
+         restored. If an object changed during this gap, only its state after the gap is known. Another controller may have the missing \
+         changes",
         shown(until)
     );
 }
@@ -92,13 +93,16 @@ impl LocalHistory {
             .runtime
             .block_on(async { tokio::time::timeout(RECORDED_WITHIN, self.last_kept(after)).await })??;
         while recorded()? < Some(wanted) {
-            ensure!(Instant::now() < deadline, "k0s has not recorded revision {wanted}; see `k0s status`");
+            ensure!(
+                Instant::now() < deadline,
+                "k0s has not yet recorded revision {wanted} in the local history; see `k0s status`"
+            );
             std::thread::sleep(LOOK_EVERY);
         }
         Ok(())
     }
 
-    /// Returns the newest revision after `after` that changes a recorded key, or `after` if there is no such revision.
+    /// Returns the newest revision in which a recorded key has changed. Returns `after` if no such revision is later than `after`.
     async fn last_kept(&self, after: i64) -> anyhow::Result<i64> {
         let current = self.datastore.revision().await?;
         let mut seen = after;
@@ -124,7 +128,7 @@ impl LocalHistory {
         let mut last = None;
         for (_, segment) in segments::list(&self.directory).with_context(failed)? {
             for frame in segments::frames(&segment).with_context(failed)? {
-                // Skip a damaged frame. It then appears as a gap before the next frame.
+                // Skip a damaged frame (a block of recorded changes). Its changes then appear as a gap before the next frame.
                 let Ok(entries) = frame.entries() else { continue };
                 if frame.follows_gap || last != Some(frame.after) {
                     visit(Item::Beginning((time_of(frame.begun), frame.after)))?;
@@ -194,7 +198,8 @@ impl LocalHistory {
             );
         };
         reversal.gap_until.into_iter().for_each(warn_of_gap);
-        let failed = "the local history needs the current objects from the controller on this machine, which must be running";
+        let failed = "cannot read the current objects from the datastore. To use the local history, the controller on this machine must \
+            be running";
         let end = self.runtime.block_on(self.readable_from(last)).context(failed)?;
         if end != last {
             warn_of_gap(Timestamp::now());
@@ -211,7 +216,7 @@ impl LocalHistory {
         Ok(State { values, keyring, reached })
     }
 
-    /// Opens the sealed keyrings, and merges their keys into one keyring.
+    /// Decrypts the stored keyrings, and merges their keys into one keyring.
     fn keyring(&self, sealed: impl Iterator<Item = Bytes>) -> io::Result<Keyring> {
         let mut all = Keyring::default();
         let mut sealed = sealed.peekable();
@@ -286,8 +291,8 @@ impl Reversal {
             Point::Revision(revision) => moment.1 <= revision,
         };
         match item {
-            // If an item is at or before the requested point, all earlier items count as before it too, even if the
-            // clock was set back between them.
+            // This item is at or before the requested point. So all earlier items count as before that point too, even if the clock was
+            // set back between them.
             _ if is_included => *self = Reversal { reached: Some(moment), ..Reversal::default() },
             Item::Beginning((time, _)) => self.gap_until = Some(time),
             Item::Entry(Entry { key, previous, .. }) => {

@@ -1,7 +1,7 @@
 //! Writes the changes of the datastore to the local history.
 //!
-//! Invariant: each frame begins where the previous frame ended, or says that it follows a gap. A slow disk only pauses the
-//! watch, and never delays a write to the datastore.
+//! Invariant: each frame (a block of changes) begins where the previous frame ended, or is marked as following a gap. A slow disk
+//! only pauses the watch, and never delays a write to the datastore.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,8 +24,8 @@ use crate::os::blocking::blocking;
 use crate::os::failure_log::FailureLog;
 
 const WRITE_AFTER: Duration = Duration::from_millis(250);
-/// The delay before writing revisions that change no recorded key. It must be short enough that a restarted recorder still finds
-/// the last written revision in the datastore, which keeps five minutes of changes.
+/// Revisions that change no recorded key are written after this delay. After a restart, the recorder must still find its last
+/// written revision in the datastore. So the delay must be below the five minutes for which the datastore keeps changes.
 const WRITE_QUIET_AFTER: Duration = Duration::from_mins(2);
 /// Pending entries are written immediately when they reach this size.
 const PENDING_BYTES_MAX: usize = 1 << 20;
@@ -44,7 +44,7 @@ struct Recorder {
     datastore: Client,
     /// `None` only while a blocking task uses the writer.
     writer: Option<Writer>,
-    /// The next frame to be written, without its entries.
+    /// The next frame (block of changes) to be written, without its entries.
     frame: Frame,
     entries: Vec<Entry>,
     pending_bytes: usize,
@@ -55,7 +55,7 @@ struct Recorder {
 
 pub async fn run(socket: &Path, directory: PathBuf) -> Infallible {
     let problem = Reporter::new("local history");
-    let mut failures = FailureLog::new("the local history cannot follow the datastore");
+    let mut failures = FailureLog::new("cannot read the datastore's changes for the local history");
     loop {
         let attempt = async {
             let mut recorder = Recorder::open(socket, directory.clone()).await?;
@@ -66,7 +66,7 @@ pub async fn run(socket: &Path, directory: PathBuf) -> Infallible {
             Err(Fault::Datastore(error)) => drop(failures.note(Err::<(), _>(error))),
             Err(Fault::Disk(error)) => problem.report(
                 Severity::Warning,
-                format!("changes cannot be undone on this controller: {}: {error}", directory.display()),
+                format!("changes cannot be undone on this controller, because k0s cannot keep the local history in {}: {error}", directory.display()),
                 "free some space, or set spec.history.enabled to false",
             ),
         }

@@ -1,8 +1,8 @@
 //! The files of the local history, and the limits on their size and age. Blocks.
 //! `docs/internals/formats/local-history.md` has the format.
 //!
-//! Invariant: a process appends only to a file that it has created, so a torn frame is always the last of its file. Nothing is
-//! synced: after a power cut, the recorder reads the lost changes from the datastore again.
+//! Invariant: a process appends only to a file that it has created. So a partly written frame (block of changes) is always the
+//! last one in its file. Nothing is synced: after a power cut, the recorder reads the lost changes from the datastore again.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
@@ -37,7 +37,8 @@ pub struct Frame {
     pub begun: i64,
     #[prost(int64, tag = "3")]
     pub last: i64,
-    /// Digest of the revision `last`. The recorder continues from `last` only if that revision has the same digest in the datastore.
+    /// Digest of the revision `last`. After a restart, the recorder continues from `last` only if the datastore's revision `last` has
+    /// the same digest.
     #[prost(string, tag = "4")]
     pub tail: String,
     /// True if the recorder could not continue from the previous frame.

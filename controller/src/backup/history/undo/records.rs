@@ -1,6 +1,6 @@
 //! Keeps `k0s history undo` from reverting k0s's own records of machines, releases and keys. Pure.
 //!
-//! An undo changes only the store, and the machines and their files stay as they are.
+//! An undo changes only the datastore. The machines and their files stay as they are.
 //! `docs/internals/going-back.md` lists every record.
 
 use serde_json::Value;
@@ -30,7 +30,8 @@ const MACHINE_STATE: [&str; 3] =
     ["k0s.k0sproject.io/", "k0sproject.io/autopilot-", "autopilot.k0sproject.io/"];
 /// Annotation of a Node that a Plan has cordoned.
 const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
-const NEVER: &str = "k0s keeps this object consistent with the machines, their releases and their keys, and an undo does not change those";
+const NEVER: &str = "an undo never restores this object. The object must match the current machines, releases and keys, which an undo \
+    does not change";
 
 /// How much of an object's kind and name the user must specify before an undo restores the object.
 #[derive(Debug, PartialEq, Eq)]
@@ -75,8 +76,8 @@ pub fn may_return(object: &Name, selection: &Selection) -> Result<bool, String> 
     }
 }
 
-/// Edits `stored` so that restoring it makes no machine act, for example upgrade or leave. `live` is null if
-/// the object is missing.
+/// Edits `stored` so that restoring it triggers no action on a machine, such as an upgrade or leaving the cluster. `live` is null
+/// if the object is missing.
 pub fn protect(object: &Name, stored: &mut Value, live: &Value) {
     match object.resource.as_str() {
         "nodes" | CONTROL_NODES => {

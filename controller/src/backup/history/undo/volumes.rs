@@ -23,7 +23,8 @@ pub fn went_with_its_claim(object: &Value) -> bool {
     object["spec"][POLICY] == "Delete" && object["spec"]["claimRef"]["uid"].is_string()
 }
 
-/// Prevents the loss of data when `stored` replaces a `live` volume or claim: it edits `stored`, or fails with the reason.
+/// Prevents the loss of data when `stored` replaces the `live` volume or claim. It either edits `stored` to make the replacement
+/// safe, or fails with the reason.
 pub fn protect(name: &Name, stored: &mut Value, live: &Value) -> Result<(), String> {
     // Keep the live reclaim policy. With its old policy, a released volume would be deleted at once.
     if name.resource == VOLUMES && live["spec"][POLICY] == "Retain" {
@@ -31,7 +32,7 @@ pub fn protect(name: &Name, stored: &mut Value, live: &Value) -> Result<(), Stri
     }
     match of_claim(stored).filter(|old| !live.is_null() && of_claim(live).as_ref() != Some(old)) {
         Some(old) => Err(format!(
-            "it no longer has the volume {}: if that volume was retained, delete the claim and repeat the undo",
+            "the claim is no longer bound to the volume {}. If that volume was retained, delete the claim and repeat the undo",
             old.name
         )),
         None => Ok(()),
@@ -49,7 +50,8 @@ fn is_free_for(volume: &Value, claim: &Value) -> bool {
             || ["namespace", "name"].iter().all(|field| holder[field] == claim["metadata"][field]))
 }
 
-/// Finds the missing claims whose volume is lost, and changes them to request a new volume. Returns these claims.
+/// Among the claims that the undo will recreate, finds those whose volume is lost. Changes these claims to request a new volume,
+/// and returns them.
 pub async fn drop_lost(client: &Client, steps: &mut [Step]) -> kube::Result<Vec<(Name, String)>> {
     let coming: Vec<_> =
         steps.iter().map(|step| step.name.clone()).filter(|name| name.resource == VOLUMES).collect();
@@ -73,7 +75,7 @@ pub async fn drop_lost(client: &Client, steps: &mut [Step]) -> kube::Result<Vec<
         lost.push((
             step.name.clone(),
             format!(
-                "its volume {} was not retained or has another claim, so this claim requests a new, empty volume",
+                "this claim requests a new, empty volume, because its old volume {} was not retained or belongs to another claim",
                 volume.name
             ),
         ));

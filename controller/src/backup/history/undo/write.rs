@@ -91,7 +91,8 @@ async fn pair(served: &Served, name: &Name, stored: &Value) -> Result<Option<Pai
         .iter()
         .filter(|(resource, field)| *resource == name.resource && !lasting["spec"][field].is_null())
     {
-        // Skip headless Services. If a Service was headless and has an address now, it must not appear to be restored already.
+        // Do not keep the live values for a headless Service. If a Service was headless and has an address now, the comparison must
+        // show that difference.
         if stored["spec"]["clusterIP"] != "None" && lasting["spec"]["clusterIP"] != "None" {
             stored["spec"][field] = lasting["spec"][field].clone();
         }
@@ -206,8 +207,8 @@ fn keep_servers_fields(object: &mut Value, live: &Value, clean: &Value) {
     }
 }
 
-/// Restores the owner references of an object that has none, for those of its old owners that exist now. It uses the owners'
-/// present uids, because with the old uids the garbage collector would delete the object.
+/// If an object has no owner references, restores its references to the old owners that exist now. It uses the owners' current
+/// uids, because with the old uids the garbage collector would delete the object.
 pub async fn link_owners(
     served: &Served,
     client: &Client,

@@ -34,7 +34,7 @@ fn images(running: &[Value]) -> Value {
     })
 }
 
-/// Returns the manifests that k0s applies when it starts with `change` merged into the configuration's `spec`.
+/// Merges `change` into the configuration's `spec`, and returns the manifests that k0s applies when it starts with the result.
 fn start(config: &str, change: &Value, running: &[Value]) -> Vec<Value> {
     let mut config: Value = serde_saphyr::from_str(&read(&format!("{config}.yaml"))).unwrap();
     json_patch::merge(&mut config["spec"]["images"], &images(running));

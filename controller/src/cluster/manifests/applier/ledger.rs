@@ -16,13 +16,13 @@ pub struct Id {
     pub group: String,
     pub kind: String,
     pub name: String,
-    /// This field is last, so that an id without a namespace sorts directly before the ids with the same name in any namespace.
+    /// This field is last, so that an id without a namespace sorts directly before all namespaced ids with the same name.
     pub namespace: Option<String>,
 }
 
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// The objects in each stack's manifests. All have a namespace, because a manifest does not say if its kind is namespaced.
+    /// The objects in each stack's manifests. Every id here has a namespace, because a manifest does not say if its kind is namespaced.
     declared: BTreeMap<String, BTreeSet<Id>>,
     /// The objects in the cluster, each with the stack that its label names.
     labelled: BTreeMap<Id, (String, ApiResource)>,

@@ -59,7 +59,7 @@ pub async fn object(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Wri
         Err(kube::Error::Api(status)) if status.code == 400 => return Err(refusal),
         written => written.map_err(reason)?,
     }
-    tracing::warn!("applied in spite of a mistake: {}", manifest.error(&refusal));
+    tracing::warn!("applied a manifest although it has a mistake: {}", manifest.error(&refusal));
     Ok(Written::Changed)
 }
 

@@ -21,8 +21,8 @@ use crate::cluster::leases;
 pub const MACHINE: &str = "k0s.k0sproject.io/machine";
 /// The kubelet's default lease duration. A machine that has not renewed its Lease for this long counts as silent.
 pub const NODE_LEASE: Duration = Duration::from_secs(40);
-/// Extra time for a machine that was seen running while another machine asked for its name. With this time, the running machine
-/// keeps the name across a reboot.
+/// Extra time for which a name's holder keeps the name, if the holder was seen running while another machine asked for that name.
+/// The holder can therefore reboot without losing its name.
 const REBOOT: Duration = Duration::from_secs(60);
 const RENAME: &str = "give the new machine a host name of its own";
 

@@ -47,7 +47,7 @@ pub async fn resolve(resolv_conf: &str, cluster_domain: &str) -> String {
 
 /// `exact` is the resolution of the API's service without the search list. Only the worst finding is returned.
 fn examine(exact: &Resolution, names: [(&str, Resolution); 3]) -> Option<Finding> {
-    // If the cluster's DNS does not answer at all, return nothing, because the other DNS probes report that.
+    // If the cluster's DNS does not answer at all, return no finding, because the other DNS probes report that failure.
     let right = exact.addresses.first()?;
     let [(_, short), (_, full), (_, external)] = &names;
     let captured = names.iter().find_map(|(name, found)| {
@@ -63,7 +63,8 @@ fn examine(exact: &Resolution, names: [(&str, Resolution); 3]) -> Option<Finding
 /// Adds to `outcomes` the finding in `line`, a line of JSON that a client pod on `node` has written.
 pub fn judge(node: &str, line: &str, outcomes: &Outcomes) {
     let Ok(Some(finding)) = serde_json::from_str(line) else { return };
-    // Give each warning a separate subject. Otherwise it would hide the result that the cluster's own names resolve.
+    // Give each warning a separate subject. Under the node's subject, the warning would hide the successful result for the
+    // cluster's own names.
     let warn = |cause: String| {
         let remedy = "in an air-gapped cluster this is expected; otherwise check the DNS servers in the node's /etc/resolv.conf, \
             and see `k0s kubectl -n kube-system logs -l k8s-app=kube-dns`";

@@ -19,7 +19,8 @@ pub fn explain(nodes: &[Value], outcomes: &Outcomes) {
         used.iter().flat_map(|(node, addresses)| addresses.iter().map(|address| (*node, address.as_str()))),
     );
     outcomes.explain(|probe, subject, fault| {
-        // The other node with this address may be outside of this check. The leader's annotation on the Node still names it.
+        // The check may not cover the other node that has this address. But the leading controller names that other node in an
+        // annotation on the Node object.
         let noted = |wanted: &str| {
             let node = nodes.iter().find(|node| name(node) == wanted)?;
             node["metadata"]["annotations"][shared_address::ANNOTATION].as_str()

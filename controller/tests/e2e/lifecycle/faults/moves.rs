@@ -12,7 +12,7 @@ use crate::lifecycle::{checks, steps};
 /// The machine on which the command runs, and which therefore leads the move.
 pub const LEADER: usize = 1;
 
-/// The cluster moves between raft and `other`, in both directions, until each step of each direction has failed on `victim`.
+/// Moves the cluster back and forth between raft and `other`, until each step of each direction has failed on the machine `victim`.
 pub fn fail_at_every_step(kind: Kind, other: Storage, controllers: usize, victim: usize) {
     let Some(mut site) = site() else { return };
     (1..controllers).for_each(|_| steps::join(&mut site));

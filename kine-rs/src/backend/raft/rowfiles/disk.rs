@@ -27,8 +27,8 @@ pub trait Disk: Send + Sync {
         self.open_directory(path)?.sync()
     }
 
-    /// False if no background threads are started. The background work then runs when the writer asks for it, so that a simulation
-    /// is reproducible.
+    /// True if the background work runs on threads. Otherwise it runs when the writer asks for it, so that a simulation is
+    /// reproducible.
     fn has_threads(&self) -> bool {
         true
     }

@@ -12,7 +12,7 @@ use crate::mvcc::State;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-const POISONED: &str = "no holder of the list of row files panics";
+const POISONED: &str = "no thread panics while it holds the lock on the list of row files";
 
 /// Called with a description of the damage.
 type OnDamage = Box<dyn Fn(&str) + Send + Sync>;
@@ -48,7 +48,7 @@ impl RowFiles {
         }
     }
 
-    /// Runs `read`, and reports any damage that it finds, unless the files were replaced meanwhile.
+    /// Runs `read`, and reports any damage that it finds, unless the files were replaced during the read.
     fn checked<T>(&self, read: impl FnOnce() -> Result<T, ReadError>) -> Result<T, ReadError> {
         let replaced = self.replaced.load(Ordering::Acquire);
         let result = read();
@@ -156,7 +156,7 @@ impl RowFiles {
             })?;
             if let Some(location) = wrong {
                 let file = segment.path.display();
-                let damage = format!("{file} has another row in the place of row {location}");
+                let damage = format!("{file} has a different row where row {location} should be");
                 return Err(ReadError::Damaged(damage));
             }
             rest = &rest[spans.len()..];

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 
 /// Bytes written at a time.
 const WRITE_BYTES: Threshold = Threshold::new(1 << 20, 2 << 10);
-/// The number of bytes that stay in the page cache with `WriteSpeed::Full`. Reusing the same pages is much cheaper than getting
-/// new pages, and evicts no other data.
+/// The number of written bytes that stay in the page cache with `WriteSpeed::Full`. Reusing the same pages is much cheaper than
+/// getting new pages, and evicts no other data.
 const CACHED_BYTES_MAX: u64 = 4 << 20;
 
 /// Speed at which a file is written.

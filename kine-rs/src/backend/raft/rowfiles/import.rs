@@ -53,7 +53,7 @@ impl Import {
     /// Copies the database, durably. The directory of the rows must not exist.
     pub fn copy(options: &Options, database: &Path) -> Result<Import, OpenError> {
         let found = sqlite::inspect(database)?;
-        tracing::info!(database = %database.display(), rows = %options.dir.display(), "migrating the database to row files");
+        tracing::info!(database = %database.display(), rows = %options.dir.display(), "migrating the database to row files, the storage format of a raft member");
         let (copied, lock) = if found.needs_upgrade {
             let lock = LockFile::acquire(database)?;
             (through_duplicate(options, database)?, lock)
@@ -86,10 +86,10 @@ impl Import {
         let failed = |error| OpenError::io(&self.database, error);
         if self.has_kine_table {
             let kept = sqlite::set_aside(&self.database).map_err(failed)?;
-            tracing::info!(file = %kept.display(), "the database is no longer used; it is kept because it contains the table of the Go kine");
+            tracing::info!(file = %kept.display(), "the database is no longer used; it is kept because it contains the table of the original kine (written in Go)");
         }
         stub::write(&self.database).map_err(failed)?;
-        tracing::info!(database = %self.database.display(), "the row files have replaced the database");
+        tracing::info!(database = %self.database.display(), "the migration is complete: the row files have replaced the database");
         unmark(&self.rows)
     }
 }
@@ -98,7 +98,7 @@ pub fn is_marked(rows: &Path) -> bool {
     rows.join(MARK).exists()
 }
 
-/// Removes the marker file, if it exists. Called before the rows begin to serve clients.
+/// Removes the marker file `imported`, if it exists. Called before the member begins to serve clients from these rows.
 pub fn unmark(rows: &Path) -> Result<(), OpenError> {
     if !is_marked(rows) {
         return Ok(());
@@ -113,7 +113,7 @@ pub fn discard(rows: &Path) -> Result<(), OpenError> {
     if !rows.exists() {
         return Ok(());
     }
-    // If the process crashes after the rename, the next start removes the directory because of this name.
+    // If the process crashes after the rename, the next start removes the directory, because its name contains `.received`.
     let discarded = beside(rows, &format!(".received.{:016x}", rand::random::<u64>()));
     let renamed = fs::rename(rows, &discarded).and_then(|()| sync_directory(directory_of(rows)));
     renamed.and_then(|()| fs::remove_dir_all(&discarded)).map_err(|error| OpenError::io(rows, error))

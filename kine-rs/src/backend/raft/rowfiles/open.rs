@@ -24,7 +24,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Before an index image is used, this many of its live keys are compared with their rows.
+/// Before a saved copy of the key index is used, this many of its live keys are compared with their rows.
 const SAMPLES: u64 = 32;
 
 pub struct Opened {
@@ -41,8 +41,8 @@ pub fn lock(dir: &Path) -> Result<LockFile, OpenError> {
     Ok(LockFile::acquire(dir)?)
 }
 
-/// Opens the rows and makes them readable through `files`. The log has purged its entries up to index `needed`, so damage
-/// to the rows of those entries is an error. Writes the placeholder [`stub`] at the path `database`, unless a database is there.
+/// Opens the rows and makes them readable through `files`. The raft log has purged its entries up to index `needed`, so it is an
+/// error if the rows of those entries are damaged. Writes the placeholder [`stub`] at the path `database`, unless a database is there.
 pub fn open(
     options: &Options,
     database: &Path,
@@ -65,7 +65,7 @@ pub fn open(
         && !stub::is_at(database)
         && let Err(error) = stub::write(database)
     {
-        tracing::warn!(file = %database.display(), %error, "cannot write the file that keeps older releases from starting here");
+        tracing::warn!(file = %database.display(), %error, "cannot write the file that keeps older releases from starting on this data directory");
     }
     let Recovered { segments, tail, records, unsealed, checksum } = recovered;
     files.replace(segments);
@@ -97,7 +97,7 @@ fn begin(dir: &Path) -> io::Result<Recovered> {
     Ok(Recovered { segments: vec![current], tail, records, unsealed: Vec::new(), checksum: None })
 }
 
-/// Builds the state. If the state was read from an index image, also returns the location of the first row after that image.
+/// Builds the state. If a saved copy of the key index was used, also returns the location of the first row that it does not cover.
 fn load(
     files: &RowFiles,
     images: &ImageFiles,
@@ -115,7 +115,7 @@ fn load(
         Err(Unusable::Rows(error)) => return Err(error),
         Err(why) => {
             let file = images.path().display();
-            tracing::warn!(%file, %why, "the image of the index cannot be used; all rows are read instead");
+            tracing::warn!(%file, %why, "the saved copy of the key index cannot be used; all rows are read instead");
         }
     }
     Ok((from_rows(files, records)?, None))
@@ -125,11 +125,11 @@ fn load(
 enum Unusable {
     #[error(transparent)]
     Image(#[from] ImageError),
-    #[error("it does not agree with row {0}")]
+    #[error("the saved key index does not agree with row {0}")]
     Row(Location),
     #[error(transparent)]
     Gap(#[from] Gap),
-    #[error("it refers to rows that are not stored")]
+    #[error("the saved key index refers to rows that are not stored")]
     Ahead,
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -165,7 +165,7 @@ fn from_image(
     tracing::info!(
         keys = state.keys(),
         rows = state.next_location - covered,
-        "read the image of the index and the rows after it"
+        "read the saved copy of the key index, and the rows that were written later"
     );
     Ok(Some((state, covered)))
 }

@@ -180,7 +180,7 @@ pub fn complete(dir: &Path) -> io::Result<()> {
     remove(&old)
 }
 
-/// Like [`complete`], for a member that an earlier release has left in the middle of `replace`.
+/// Like [`complete`], but for a `replace` that was interrupted while an earlier release ran.
 pub fn complete_earlier(dir: &Path) -> Result<(), OpenError> {
     let old = beside(dir, REPLACED_EARLIER);
     if !disk().exists(&old) || disk().exists(dir) || has_earlier(dir) {

@@ -25,7 +25,7 @@ pub struct Recovered {
     pub segments: Vec<Arc<Segment>>,
     pub tail: Tail,
     pub records: Vec<Record>,
-    /// Files that are fully written, but whose table of rows has not been appended yet.
+    /// Files that have all their rows, but still lack the table of rows at their end.
     pub unsealed: Vec<(Arc<Segment>, Commit)>,
     /// The checksum of the history up to the last batch, if the checksum was stored.
     pub checksum: Option<u32>,
@@ -237,12 +237,12 @@ pub fn is_only_begun(dir: &Path) -> bool {
     std::fs::read_dir(dir).is_ok_and(|mut entries| entries.all(is_first))
 }
 
-/// The files that follow the last complete file.
+/// The result of reading the files after the last complete file.
 struct Followed {
     /// All usable files except the last one, each with its last commit.
     unsealed: Vec<(Arc<Segment>, Commit)>,
     last: Option<(Arc<Segment>, Scan)>,
-    /// The file in which the first record is missing or damaged.
+    /// The file that contains the first missing or damaged record.
     torn: Option<PathBuf>,
     /// The files that follow `torn`.
     superfluous: Vec<PathBuf>,

@@ -2,8 +2,8 @@
 //! are copied into one new file, which replaces those files.
 //!
 //! No deleted key may reappear when a start has to read all rows. So a dead tombstone is dropped only when no older file has
-//! dead values any more, or together with those values. A row is marked as dead only after the record that made it dead (a
-//! compaction, or the id of an index image) was written. That record is made durable before the row is dropped.
+//! dead values any more, or together with those values. A row becomes dead through a record: a compaction, or the id of a saved
+//! copy of the key index. That record is written before the row is marked as dead, and is made durable before the row is dropped.
 
 use super::Options;
 use super::disk::disk;
@@ -35,12 +35,12 @@ const ROWS_MAX: Threshold = Threshold::new(256, 4);
 /// Above that, the oldest file with dead values is rewritten, even if it has only a few.
 const TOMBSTONES_SHARE: u64 = 16;
 /// Files with old objects collect dead rows slowly, so a large store would grow for hours before half of such a file is dead.
-/// These files are therefore rewritten early while dead rows take up more than 1/N of the store, where N is this number, and more
-/// than the size of [`DEAD_FILES_MIN`] files.
+/// These files are therefore rewritten early if the dead rows exceed two limits: 1/N of the store, where N is this number, and the
+/// size of [`DEAD_FILES_MIN`] files.
 const DEAD_SHARE: u64 = 10;
 const DEAD_FILES_MIN: u64 = 2;
-/// Early rewrites copy at most 1/N of the bytes that clients write, where N is this number, and at most [`EARLY_FILES_MAX`]
-/// files in a row.
+/// Limits the early rewrites, which are those of files that are less than half dead. They copy at most 1/N of the bytes that
+/// clients write, where N is this number, and at most [`EARLY_FILES_MAX`] files one after the other.
 const EARLY_SHARE: u64 = 2;
 const EARLY_FILES_MAX: u64 = 2;
 
@@ -53,7 +53,7 @@ pub struct Rewriter {
 struct Shared {
     /// Locked by the thread that rewrites files: either the background thread or the caller of `rewrite_all`.
     task: Mutex<Task>,
-    /// True while the caller of `rewrite_all` wants the task, so that the background thread pauses.
+    /// True while the caller of `rewrite_all` waits for or holds the lock of `task`. The background thread then pauses.
     is_wanted: AtomicBool,
     progress: OnceLock<Arc<Progress>>,
 }
@@ -111,8 +111,8 @@ impl Rewriter {
         self.asker.clone()
     }
 
-    /// Connects the rewriter to the sync thread's progress. A file is rewritten only once the copy of the store's records at the
-    /// start of a later file is durable.
+    /// Connects the rewriter to the sync thread's progress. Each file begins with a copy of the store's records, such as leases. A
+    /// file is rewritten only once that copy is durable in a later file.
     pub fn follow(&self, progress: Arc<Progress>) {
         assert!(self.shared.progress.set(progress).is_ok(), "there is one writer");
     }
@@ -124,7 +124,7 @@ impl Rewriter {
         }
     }
 
-    /// Rewrites all complete files that have dead rows. This runs on the calling thread, because all writes wait meanwhile, and
+    /// Rewrites all complete files that have dead rows. This runs on the calling thread, because all writes wait until it ends, and
     /// the low-priority background thread would take minutes on a busy machine.
     pub fn rewrite_all(&self) {
         self.shared.is_wanted.store(true, Ordering::Relaxed);
@@ -181,7 +181,7 @@ impl Shared {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
-    /// Files that would shrink by at least half, and files that keep the store's dead rows above [`DEAD_SHARE`].
+    /// Rewrite the files that would shrink by at least half. Rewrite further files while dead rows exceed the limit [`DEAD_SHARE`].
     Worthwhile,
     All,
 }
@@ -225,8 +225,8 @@ struct Run {
 impl Run {
     /// Returns, for each file, the byte ranges of the rows to copy.
     ///
-    /// The driver keeps marking compacted rows as dead meanwhile, always a value before its tombstone. So the marks are read in the
-    /// opposite order, from the newest file to the oldest: if a tombstone is seen as dead, the values before it are seen as
+    /// While this runs, the driver keeps marking compacted rows as dead, always a value before its tombstone. So the marks are read in
+    /// the opposite order, from the newest file to the oldest: if a tombstone is seen as dead, the values before it are seen as
     /// dead too.
     fn kept(&self) -> Vec<Vec<Range<u64>>> {
         let marks = |segment: &Arc<Segment>| segment.read(|table| table.entries.clone());
@@ -307,7 +307,7 @@ impl Task {
         self.remove_replaced()?;
         let kept = run.kept();
         if self.fsync {
-            // Sync the records that made rows dead, before those rows are dropped.
+            // Sync the records (such as compactions) that made these rows dead, before the rows are dropped.
             let newest = self.files.read().last().cloned();
             newest.map_or(Ok(()), |newest| newest.file.sync())?;
         }

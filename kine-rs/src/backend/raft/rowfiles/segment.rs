@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-const POISONED: &str = "no holder of a table panics";
+const POISONED: &str = "no thread panics while it holds the lock on a row file's table";
 
 /// Rows that are at most this many bytes apart are fetched with one read, of up to `READ_BYTES_MAX`.
 const GAP_MAX: Threshold = Threshold::new(16 << 10, 256);
@@ -77,8 +77,8 @@ impl Segment {
         result
     }
 
-    /// Completes the file by appending the table of its rows. Its records must already be durable. The file replaces the files
-    /// up to sequence number `replaces`.
+    /// Completes the file by appending the table of its rows. Its records must already be durable. The file replaces other row
+    /// files, up to the one with the sequence number `replaces`.
     pub fn seal(&self, commit: Commit, replaces: u64, fsync: bool) -> io::Result<()> {
         let (bytes, end) = self.read(|table| {
             let mut bytes = Vec::with_capacity(table.entries.len() * ENTRY_BYTES + TRAILER_BYTES);
@@ -119,7 +119,7 @@ impl Segment {
         })
     }
 
-    /// Byte ranges of up to `rows_max` live rows, starting at location `from`. Stops after the row with which the total size
+    /// Returns the byte ranges of live rows, starting at location `from`. Stops after `rows_max` rows, or as soon as their total size
     /// reaches `bytes_max`.
     pub fn live_from(&self, from: Location, rows_max: usize, bytes_max: u64) -> Vec<Range<u64>> {
         let delta = from.saturating_sub(self.header.first);
@@ -179,12 +179,12 @@ impl Segment {
 
     fn damaged(&self, offset: u64) -> ReadError {
         ReadError::Damaged(format!(
-            "{} is damaged: the row at offset {offset} does not verify",
+            "{} is damaged: the row at offset {offset} fails its integrity check",
             self.path.display()
         ))
     }
 
-    /// Location of the first row at or above `revision`, or `None` if all rows of the file are older.
+    /// Location of the first row whose revision is at least `revision`, or `None` if all rows of the file are older.
     pub fn first_location(&self, revision: i64) -> Result<Option<Location>, ReadError> {
         let (mut low, mut high) = (0, self.read(|table| table.entries.len()));
         let end = high;

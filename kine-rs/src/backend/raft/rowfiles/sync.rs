@@ -1,8 +1,8 @@
-//! Makes rows durable in the background, while the log still has them.
+//! Makes rows durable in the background, while the raft log still has them.
 //!
 //! The thread appends a file's table of rows only after all records of the file are durable. So a table proves that no record
 //! before it is missing. A failed sync stops the process. If there is no space for a table, the table is written later. Until
-//! then, no later data counts as durable, and the log keeps the entries of that data.
+//! then, no later data counts as durable, and the raft log keeps the entries of that data.
 
 use super::disk::{File, disk};
 use super::segment::Segment;
@@ -22,8 +22,8 @@ use std::time::Duration;
 /// The number of bytes that are written to the disk at a time. A write to the raft log, for which clients wait, then queues
 /// behind at most this much data.
 const PART_BYTES: u64 = 256 << 10;
-/// Pause after each part, unless more requests are waiting. Without the pause, a sync of the raft log would wait for many parts
-/// in the disk's cache.
+/// Pause after each `PART_BYTES` of a write, unless more requests are waiting. Without the pause, a sync of the raft log would
+/// wait for much data in the disk's cache.
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// Capacity of the request queue. When it is full, the writer waits for the disk.
@@ -46,8 +46,8 @@ pub enum Request {
 pub struct Progress {
     /// The last log index whose effects survive a power cut.
     pub applied: AtomicU64,
-    /// Sequence number of the newest file whose initial copy of the store's records is durable. The records in older files are no
-    /// longer needed.
+    /// Each file begins with a copy of the store's records, such as leases. This is the sequence number of the newest file in which
+    /// that copy is durable. The records in older files are no longer needed.
     pub sequence: AtomicU64,
 }
 
@@ -137,13 +137,13 @@ fn run(fsync: bool, asked: &Receiver<Request>, progress: &Progress, sealed: &dyn
             match files.make_durable(segment, is_new, seals.then_some(commit), pause) {
                 Ok(()) => {}
                 Err(error) if is_temporary(&error) => {
-                    tracing::warn!(file = %segment.path.display(), %error, "cannot complete a row file yet; trying again");
+                    tracing::warn!(file = %segment.path.display(), %error, "cannot finish writing a row file yet; trying again");
                     waiting.push_front(request);
                     answer_waiters(&mut waiting);
                     break;
                 }
                 Err(error) => {
-                    stop_process(&format!("{} could not be made durable: {error}", segment.path.display()))
+                    stop_process(&format!("{} could not be synced to disk: {error}", segment.path.display()))
                 }
             }
             progress.sequence.fetch_max(segment.header.sequence, Ordering::Release);

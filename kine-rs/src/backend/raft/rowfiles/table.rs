@@ -1,8 +1,8 @@
 //! The table of a row file, in memory: where each row is, and which rows are dead.
 //!
-//! Invariants: entries ascend by location and by offset. Each byte from the first row on is counted for one row: the row that
-//! contains the byte, or else the row before it. So `usage` adds up to all those bytes. The table describes what is on disk, so
-//! it keeps dead rows until the file is rewritten.
+//! Invariants: entries ascend by location and by offset. A row's size includes the bytes between that row and the next one. So
+//! `usage` adds up to all bytes from the first row to the end of the records. The table describes what is on disk, so it keeps dead
+//! rows until the file is rewritten.
 
 use crate::backend::files::row_format::{ALIGNMENT, HEADER_BYTES, Trailer};
 use crate::batch::{Location, Version};
@@ -117,7 +117,8 @@ impl Table {
         self.end = end;
     }
 
-    /// Returns the index of the entry with this `delta`. A file's locations have few gaps, so the index `delta` is tried first.
+    /// Returns the index of the entry with this `delta` (relative location). A file's locations have few gaps, so the entry at
+    /// position `delta` is tried first.
     pub fn find(&self, delta: u32) -> Option<usize> {
         let guess = (delta as usize).min(self.entries.len().checked_sub(1)?);
         if self.entries[guess].delta == delta {
@@ -146,12 +147,12 @@ impl Table {
     pub fn check(&self) -> Result<(), Broken> {
         let ascend =
             self.entries.is_sorted_by(|one, next| one.delta < next.delta && one.offset() < next.offset());
-        ensure(ascend, "the rows of a file ascend")?;
+        ensure(ascend, "the rows of a file are in ascending order")?;
         let mut usage = Usage::default();
         for (at, entry) in self.entries.iter().enumerate() {
             let span = self.span(at);
             *usage.of(*entry) += span.end - span.start;
         }
-        ensure(usage == self.usage, "a row file knows the size of its live and of its dead rows")
+        ensure(usage == self.usage, "the recorded sizes of a file's live and dead rows match its rows")
     }
 }

@@ -108,8 +108,8 @@ impl RowWriter {
         if usage.dead_values + usage.dead_tombstones > 0 { self.begin_file(&records()) } else { Ok(()) }
     }
 
-    /// Stores batches that raft has committed. A power cut can remove them from the row files until `synced` has reached their
-    /// index. `checksum` is the checksum of the history up to the last batch.
+    /// Stores batches that raft has committed. A power cut can remove them from the row files until `synced` returns at least their
+    /// log index. `checksum` is the checksum of the history up to the last batch.
     pub fn store(
         &mut self,
         batches: &[Arc<Batch>],
@@ -194,14 +194,14 @@ impl RowWriter {
             }
             begun => begun.map_err(failed)?,
         };
-        // Don't count the initial records: with very many leases, they alone are as large as a file.
+        // Don't count the copy of the store's records at the start of the file. With very many leases, that copy alone fills a file.
         self.complete_at = offset + self.options.file_bytes;
         let segment = Arc::new(segment);
         self.files.write().push(segment.clone());
         self.files.allocated.fetch_add(offset, Ordering::Relaxed);
         let complete = std::mem::replace(&mut self.current, segment);
         self.syncer.ask(Request::Seal(complete, self.commit));
-        // Older files can be rewritten once the new file's initial records are durable.
+        // Older files can be rewritten once the copy of the store's records at the start of the new file is durable.
         self.syncer.ask(Request::Sync(self.current.clone(), self.commit));
         (self.offset, self.unsynced) = (offset, 0);
         Ok(())

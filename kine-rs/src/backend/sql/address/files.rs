@@ -25,8 +25,8 @@ pub(super) fn service(file: &Path, name: &str) -> Result<Vec<(String, String)>, 
     lines.take_while(|line| !line.starts_with('[')).map(parameter).collect()
 }
 
-/// Finds the password for a host in a text with lines `host:port:database:user:password`. A host without a line gets the
-/// password of the endpoint's first host, as in the Go kine's PostgreSQL driver.
+/// Finds the password for a host in the text of a password file, whose lines are `host:port:database:user:password`. If no
+/// line matches the host, the password of the endpoint's first host is used, as in the Go kine's PostgreSQL driver.
 pub fn listed_password(text: &str, settings: &Settings, host: &Host) -> Option<String> {
     [host, &settings.hosts[0]].into_iter().find_map(|host| {
         let (name, port) = match host {

@@ -13,7 +13,7 @@ use std::time::Duration;
 const SOCKET_OF_KINE: &str = "/var/run/mysqld/mysqld.sock";
 const SOCKET_OF_DRIVER: &str = "/tmp/mysql.sock";
 const PORT_DEFAULT: u16 = 3306;
-const USE_TLS: &str = "TLS is chosen with tls=true, skip-verify, preferred or false, and files with \
+const USE_TLS: &str = "set the parameter tls to true, skip-verify, preferred or false, and name the certificate files with \
      --ca-file, --cert-file and --key-file";
 
 pub(super) fn parse(rest: &str, tls: &Tls) -> Result<Settings, AddressError> {
@@ -148,7 +148,8 @@ fn apply(query: &str, settings: &mut Settings) -> Result<Mysql, AddressError> {
             FENCED_FAILOVER => settings.has_fenced_failover = flag()?,
             PASSWORD_FILE => settings.password = Password::File(value.to_string().into()),
             "timeout" => {
-                let max = duration(value).ok_or_else(|| invalid(name, "it must be a time such as 10s"))?;
+                let max =
+                    duration(value).ok_or_else(|| invalid(name, "it must be a duration such as 10s"))?;
                 settings.connect_max = Some(max).filter(|max| !max.is_zero());
             }
             "charset" => mysql.charsets = value.split(',').map(word).collect::<Result<_, _>>()?,
@@ -191,7 +192,7 @@ fn reason_against(name: &str) -> Option<&'static str> {
         "readTimeout" | "writeTimeout" => Some("the datastore has a time limit for each statement"),
         "maxAllowedPacket" => Some("the datastore uses the server's max_allowed_packet"),
         "compress" => Some("the datastore does not compress its connections"),
-        "allowOldPasswords" => Some("passwords of MySQL before 4.1 are not supported"),
+        "allowOldPasswords" => Some("the password format of MySQL versions before 4.1 is not supported"),
         "transaction_isolation" | "tx_isolation" => Some(SET_BY_US),
         _ => ours.any(|ours| ours.eq_ignore_ascii_case(name)).then_some(SET_BY_US),
     }
@@ -221,7 +222,7 @@ fn variable(name: &str, value: &str) -> Result<(String, String), AddressError> {
         }
         _ => Err(invalid(
             name,
-            "it must be a number, a word, or a text in quotes without quotes and backslashes",
+            "it must be a number, a word, or a quoted text. The text must not contain quotes or backslashes",
         )),
     }
 }
@@ -284,9 +285,9 @@ mod tests {
     #[test]
     fn errors_name_the_parameter_and_no_part_of_a_password() {
         for (rest, expected) in [
-            ("u:hunter2@tcp(db:3306", "is not user:password@"),
-            ("u:77/hunter2@tcp(db:3306)", "is not user:password@"),
-            ("u:hunter2@udp(db)/k", "is not user:password@"),
+            ("u:hunter2@tcp(db:3306", "does not have the form user:password@"),
+            ("u:77/hunter2@tcp(db:3306)", "does not have the form user:password@"),
+            ("u:hunter2@udp(db)/k", "does not have the form user:password@"),
             ("u@tcp(db)/k?tls=hunter2", "tls has"),
             ("u@tcp(db)/k?ssl-mode=REQUIRED", "ssl-mode is not supported"),
             ("u@tcp(db)/k?TLS=true", "TLS is not supported"),

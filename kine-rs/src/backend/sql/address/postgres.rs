@@ -122,7 +122,7 @@ struct Url {
     hidden: Vec<String>,
     /// The position of the password before the host.
     in_login: Option<Range<usize>>,
-    /// The position of the first password parameter's value, up to the end of the parameters that follow it.
+    /// The range from the value of the first password parameter to the end of the parameters that follow it.
     in_query: Option<Range<usize>>,
 }
 
@@ -368,7 +368,7 @@ fn protocol(
     let is_pooled = parameters.choose("default_query_exec_mode", &modes)?.flatten();
     let methods = methods(parameters.take("require_auth"))?;
     if parameters.0.contains_key("replication") {
-        let instead = "the datastore needs an ordinary session";
+        let instead = "the datastore needs an ordinary session, not a replication session";
         return Err(AddressError::Unsupported { name: "replication".to_owned(), instead });
     }
     parameters.add("application_name", "kine-rs".to_owned());
@@ -388,9 +388,9 @@ fn reason_against(name: &str) -> Option<&'static str> {
     match name {
         "krbsrvname" | "krbspn" => Some("logins with Kerberos are not supported"),
         "statement_cache_capacity" | "description_cache_capacity" => {
-            Some("it tunes the driver of the Go kine")
+            Some("it applies only to the database driver of the Go kine")
         }
-        _ if name.starts_with("pool_") => Some("each task of the datastore keeps its own connection"),
+        _ if name.starts_with("pool_") => Some("the datastore does not use a connection pool"),
         _ => POSTGRES_SESSION.iter().any(|(ours, _)| ours.eq_ignore_ascii_case(name)).then_some(SET_BY_US),
     }
 }
@@ -407,7 +407,7 @@ fn methods(list: Option<String>) -> Result<Vec<&'static str>, AddressError> {
         invalid(
             "require_auth",
             &format!(
-                "it must list some of {}, with a ! before either every method or no method",
+                "it must be a list of login methods ({}). If one method begins with !, all of them must",
                 METHODS.join(", ")
             ),
         )

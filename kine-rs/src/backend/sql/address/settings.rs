@@ -35,7 +35,7 @@ pub enum AddressError {
     #[error("the endpoint's parameter {name} is not supported; {instead}")]
     Unsupported { name: String, instead: &'static str },
     #[error(
-        "the endpoint is not user:password@tcp(host:port)/database or user:password@unix(/path)/database"
+        "the endpoint does not have the form user:password@tcp(host:port)/database or user:password@unix(/path)/database"
     )]
     Mysql,
     #[error("a client certificate needs both files: --cert-file and --key-file, or sslcert and sslkey")]
@@ -58,12 +58,13 @@ pub struct Settings {
     pub encryption: Encryption,
     /// Time limit for a login at one IP address.
     pub connect_max: Option<Duration>,
-    /// The operator promises that a former primary never accepts writes again, so missing commits are lost permanently.
+    /// The operator promises that a former primary never accepts writes again. Commits that the new primary lacks are then lost
+    /// for good.
     pub has_fenced_failover: bool,
     pub protocol: Protocol,
     /// Parameters that have no effect here, each with the reason.
     pub unused: Vec<(String, &'static str)>,
-    /// Words that are removed from a server's message, because they may be the rest of a password.
+    /// Words that are removed from a server's error message, because they may be part of a password with an unencoded `&`.
     pub hidden: Vec<String>,
 }
 
@@ -100,8 +101,8 @@ pub enum Password {
     /// The password itself, which is empty if none was given.
     Given(Vec<u8>),
     File(PathBuf),
-    /// A file in the format of `~/.pgpass`. `is_named` is true if the endpoint or an environment variable gave the path. In
-    /// that case, if the file cannot be read, the error of a failed login says so.
+    /// A file in the format of `~/.pgpass`. `is_named` is true if the endpoint or an environment variable gave the path. If
+    /// such a named file cannot be read and the login fails, the login's error mentions the unreadable file.
     Listed {
         file: PathBuf,
         is_named: bool,
@@ -193,7 +194,7 @@ pub struct Mysql {
     pub attributes: Vec<(String, String)>,
     pub allows_cleartext: bool,
     pub refuses_native: bool,
-    /// The operator promises that all processes use the same server of a database cluster with several primaries.
+    /// The operator promises that all processes use the same server, although the database cluster has several primaries.
     pub has_single_primary: bool,
 }
 

@@ -49,7 +49,10 @@ pub fn identity(identity: &Identity, provider: &CryptoProvider) -> Result<Certif
     let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0])
         .map_err(|error| unusable(&identity.certificate, error))?;
     if key.public_key().is_some_and(|public| *public != *parsed.public_key().raw) {
-        return Err(unusable(file, format!("it is not the key of {}", identity.certificate.display())));
+        return Err(unusable(
+            file,
+            format!("the key does not match the certificate {}", identity.certificate.display()),
+        ));
     }
     Ok(CertifiedKey::new(chain, key))
 }

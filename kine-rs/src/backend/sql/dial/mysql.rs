@@ -41,7 +41,8 @@ pub async fn log_in(
         None => {}
     }
     let is_encrypted = capabilities & SSL != 0;
-    // The greeting names the server's default plugin. If the user has another plugin, the server asks again.
+    // The greeting names the server's default login plugin. If the database user has another plugin, the server later asks us
+    // to switch to that plugin.
     let fallback = if options.refuses_native { Plugin::CachingSha2 } else { Plugin::Native };
     let plugin = Plugin::named(&plugin, options).unwrap_or(fallback);
     let mut exchange = Exchange { plugin, nonce, password: login.password, is_encrypted, is_local };

@@ -118,7 +118,8 @@ fn choose_binding(
         }
         _ if !offers(SCRAM_SHA_256) => Err(no_method()),
         _ if wish == ChannelBinding::Require => Err(no_binding()),
-        // Tell the server that we support channel binding, so that it notices if an attacker has removed the server's offer of it.
+        // Tell the server that we support channel binding. The server can then notice if an attacker has removed channel binding
+        // from the methods that the server offered.
         Some(_) => Ok((SCRAM_SHA_256, sasl::ChannelBinding::unrequested())),
         None => Ok((SCRAM_SHA_256, sasl::ChannelBinding::unsupported())),
     }

@@ -33,8 +33,8 @@ pub struct PostgresFacts {
 }
 
 impl PostgresFacts {
-    /// Queries the server, and refuses it if it is too old, or read-only when `route` needs writes. `needs_schema` is true if
-    /// the session will use the datastore's tables.
+    /// Queries the server. Refuses the server if it is too old, or if it is read-only and `route` needs writes. `needs_schema` is
+    /// true if the session will use the datastore's tables.
     pub async fn ask(stream: &mut Stream, needs_schema: bool, route: Route) -> Result<Self, Cause> {
         const FACTS: &str = "SET LOCAL statement_timeout = 0;
             SELECT current_setting('server_version_num'), pg_is_in_recovery(), current_setting('transaction_read_only'),
@@ -57,7 +57,7 @@ impl PostgresFacts {
         }
         if needs_schema && schema.is_empty() {
             return Err(Cause::refused(format!(
-                "search_path ({path}) has no schema that exists and that the user may use; create the schema, or change search_path"
+                "search_path ({path}) has no schema that the user can use; create the schema, or change search_path"
             )));
         }
         Ok(PostgresFacts { process: process.parse().map_err(|_| unexpected())? })
@@ -96,8 +96,8 @@ pub async fn set_up_mysql(stream: &mut Stream, options: &Mysql, route: Route) ->
     }
     mysql::query(stream, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await?;
     if server.is_on("log_bin") && server.value("binlog_format") == "STATEMENT" {
-        // InnoDB cannot write changes under READ COMMITTED to a binary log in the statement format. Few users have the right to
-        // change the format.
+        // Under READ COMMITTED, InnoDB refuses changes if `binlog_format` is STATEMENT. So try to change that format, although few
+        // database users have the right to do so.
         set(stream, [("binlog_format", "'ROW'")].into_iter()).await.map_err(|cause| match cause.kind {
             Kind::Refused => Cause::refused("binlog_format is STATEMENT; set binlog_format to ROW or MIXED"),
             _ => cause,
@@ -152,8 +152,8 @@ impl Variables {
         }
         if self.is_on("wsrep_on") && self.is_on("wsrep_provider") && !options.has_single_primary {
             return Err(Cause::refused(format!(
-                "the server is a node of a Galera cluster (wsrep_on), whose locks apply to one node only, so writes through several nodes \
-                 would be lost. {ONE_NODE}"
+                "the server is a node of a Galera cluster (wsrep_on). Galera's locks apply to one node only, so writes through several \
+                 nodes would be lost. {ONE_NODE}"
             )));
         }
         match MYSQL_READ_ONLY.iter().find(|name| route == Route::Writable && self.is_on(name)) {

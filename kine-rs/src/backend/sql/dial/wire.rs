@@ -74,7 +74,7 @@ pub mod postgres {
         [&[tag][..], &untagged(body)].concat()
     }
 
-    /// The first message of a connection has no tag.
+    /// Builds the first message of a connection, which has no tag byte.
     pub fn untagged(body: &[u8]) -> Vec<u8> {
         [&(body.len() as u32 + 4).to_be_bytes(), body].concat()
     }
@@ -128,7 +128,7 @@ pub mod mysql {
     pub const MORE_DATA: u8 = 1;
     const QUERY: u8 = 3;
     const NULL: u8 = 0xfb;
-    /// Ends a list, or asks for another plugin.
+    /// The first byte of a packet that ends a list, or that asks the client to use another login plugin.
     pub const END: u8 = 0xfe;
     pub const ERROR: u8 = 0xff;
 
@@ -167,7 +167,7 @@ pub mod mysql {
         Ok(((header >> 24) as u8, payload))
     }
 
-    /// Like `read`, for a packet of the server, which may be an error.
+    /// Like `read`, but fails if the packet is an error from the server.
     pub async fn receive(stream: &mut Stream) -> Result<(u8, Vec<u8>), Cause> {
         let (sequence, payload) = read(stream).await?;
         match payload[..] {

@@ -19,7 +19,8 @@ const LEAVES_WITHIN: Duration = Duration::from_secs(8);
 /// Pause between two checks after a kine was found. During the pause, the kine can use its table.
 const UNDISTURBED: Duration = Duration::from_millis(300);
 
-/// Returns when no kine uses the table. In PostgreSQL no other session can use it from then on, until the transaction ends.
+/// Waits until no kine uses the table. In PostgreSQL, the table then stays locked against other sessions until the
+/// transaction ends.
 pub async fn wait_until_gone(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     let started = Instant::now();
     while let Some(users) = watch(connection, address).await? {
@@ -34,7 +35,7 @@ pub async fn wait_until_gone(connection: &mut Connection, address: &Address) -> 
 pub fn in_use(address: &Address, sign: &str) -> Failure {
     Failure::refused(
         address,
-        format!("a Go kine uses it ({sign}); stop the Go kine everywhere and start again"),
+        format!("a Go kine uses this database ({sign}); stop the Go kine everywhere and start again"),
     )
 }
 
@@ -72,7 +73,7 @@ async fn watch(connection: &mut Connection, address: &Address) -> Result<Option<
     }
 }
 
-/// Logins and hosts of the sessions that may be a kine's.
+/// User names and hosts of the sessions that may belong to a Go kine.
 async fn sessions(connection: &mut Connection) -> Result<BTreeSet<String>, Error> {
     let sessions = if connection.is_postgres() {
         // Without this call, a transaction keeps seeing the list of sessions as it was at its first query.

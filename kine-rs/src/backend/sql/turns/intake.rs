@@ -15,10 +15,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Batches that are absorbed at a time.
+/// Number of other processes' batches that are applied at a time.
 const BATCHES_MAX: Threshold = Threshold::new(64, 4);
-/// If catching up takes longer than this, the process publishes the batches that it has so far. It then does not take a turn
-/// (see `turn`), because it could not use the turn.
+/// If catching up takes longer than this, the process publishes the batches that it has so far. It then does not lock out the
+/// other processes (see `turn`), because it is not ready to append.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 /// Query for the batches from a given number on. The last column says whether the server is read-only.
@@ -35,9 +35,9 @@ macro_rules! batches {
 /// Reason why the driver's turn cannot continue.
 pub enum Trouble {
     Failure(Failure),
-    /// Batches or rows that this process has not absorbed yet were already deleted.
+    /// The database has already deleted batches or rows that this process has not applied yet.
     TooFarBehind,
-    /// The store continues without batches that this process knows.
+    /// The database has lost batches that this process had seen, and the store continues without them.
     Resumed,
 }
 
@@ -51,9 +51,10 @@ impl From<Failure> for Trouble {
 type Head = (Place, Bytes);
 
 impl Session {
-    /// Absorbs the new batches of other processes. Returns false if this process is still behind.
+    /// Applies the new batches of other processes to the state. Returns false if this process is still behind.
     pub(super) async fn catch_up(&mut self, report: &mut dyn FnMut(Event)) -> Result<bool, Trouble> {
-        // Take the start time out, so that the wait restarts if this attempt fails for another reason, such as an outage.
+        // Clear the start time of the wait for a missing batch. The wait then starts over if this attempt fails for another reason,
+        // such as an outage.
         let lacks_since = self.lacks_since.take();
         let mut connection = self.take_connection().await?;
         let (seen, begun) = (self.shared.seen(), Instant::now());
@@ -89,7 +90,7 @@ impl Session {
         Ok(has_all)
     }
 
-    /// Reads the heads of batches, beginning with the last batch that this process knows.
+    /// Reads batches without their rows, beginning with the last batch that this process knows.
     async fn heads(
         &mut self,
         connection: &mut Connection,
@@ -113,11 +114,12 @@ impl Session {
             Some((first, _)) if *first == self.at => Ok(batches),
             Some((first, _)) if first.seq > self.at.seq => Err(Trouble::TooFarBehind),
             _ => {
-                // First make sure that this is not a standby or another store's database. There, a missing batch would not mean a
-                // loss.
+                // First make sure that this is not a standby or another store's database. On such a server, a missing batch would not mean
+                // that commits were lost.
                 proof::look(connection, &address, &self.shared).await?;
                 let since = *self.lacks_since.insert(lacks_since.unwrap_or_else(Instant::now));
-                // The batch can still arrive if the database's newest batch is older. It cannot if another batch has its number.
+                // The missing batch can still arrive if the database's newest batch is older. It cannot arrive if another batch already has
+                // the same sequence number.
                 if batches.is_empty() && since.elapsed() < loss::lacks_max(&address) {
                     address.doubt_server();
                     return Err(Failure::incomplete(&address).into());
@@ -168,7 +170,7 @@ impl Session {
         Ok(())
     }
 
-    /// Absorbs a batch whose tombstones may not be stored yet.
+    /// Applies another process's batch with a large deletion, whose tombstones may not be stored yet.
     async fn take_in_large(
         &mut self,
         connection: &mut Connection,
@@ -209,7 +211,7 @@ impl Session {
             None => Batch { term: self.term, rows, ..Batch::default() },
             Some(Ok(batch)) => Batch { rows, ..batch },
             Some(Err(error)) => stop_process(&format!(
-                "{}: cannot decode a batch that another process wrote: {error}",
+                "{}: cannot decode a batch of writes from another process: {error}",
                 self.address
             )),
         };
@@ -239,7 +241,10 @@ impl Session {
         if is_resumed {
             proof::look(&mut connection, &self.address, &self.shared).await?;
         } else {
-            tracing::warn!("{}: this process is too far behind and reads all rows again", self.address);
+            tracing::warn!(
+                "{}: this process is too far behind the database, so it reads all rows again",
+                self.address
+            );
             proof::prove_order(&mut connection, &self.address, &self.shared).await?;
         }
         let Loaded { state, place } =

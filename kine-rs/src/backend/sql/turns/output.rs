@@ -34,8 +34,8 @@ struct Outgoing<'a> {
     rows: Vec<&'a Row>,
     deferred: Option<Deferred>,
     was_sent: bool,
-    /// The value of `Learned::server_changes` when the batch was made. The batch was never sent to a server that was used before
-    /// those changes.
+    /// The number of times that the database server had changed (`Learned::server_changes`) when the batch was made. The batch was
+    /// never sent to the servers that were in use before then.
     server_changes: u64,
 }
 
@@ -141,8 +141,8 @@ impl Session {
         };
         let server_changes = self.address.learned().server_changes;
         if matches!(outcome, Outcome::Stored) && server_changes > self.server_changes {
-            // If this batch was first sent to the former server, that server may have the batch too. Record the count of server
-            // changes from when the batch was made, so that in this case the next batch raises the floor again.
+            // If the database server has changed since this batch was made, the former server may have the batch too. Record the number
+            // of server changes from when the batch was made. After such a change, the next batch then raises the floor (see `floor`) again.
             self.server_changes = outgoing.server_changes;
             raise_floor(&self.address, self.shared.cluster_id, outgoing.place);
         }

@@ -43,7 +43,8 @@ pub fn prepare(
         DataDirState::Database | DataDirState::Restored => {
             flags.check()?;
             if flags.joins {
-                tracing::warn!(data_dir = %data_dir.display(), "--initial-cluster-state=existing has no effect, because the directory contains data; to join a cluster, empty it");
+                tracing::warn!(data_dir = %data_dir.display(), "--initial-cluster-state=existing has no effect, because the directory \
+                 contains data; to join a cluster, empty the data directory first");
             }
             options.start = flags.found();
         }
@@ -59,8 +60,8 @@ pub fn prepare(
         .map_err(|error| VerifyError::DataDir { path: data_dir.to_owned(), error: error.to_string() })
 }
 
-/// Puts the raft log into its own directory. A symlink at the log's usual path points to that directory, so that a start without
-/// `--wal-dir` also finds the log.
+/// Puts the raft log into its own directory. A symlink at the log's usual path points to that directory, so that the server
+/// finds the log even if it is later started without `--wal-dir`.
 fn place_log(link: &Path, dir: &Path) -> Result<(), VerifyError> {
     let failed =
         |error: std::io::Error| VerifyError::DataDir { path: dir.to_owned(), error: error.to_string() };

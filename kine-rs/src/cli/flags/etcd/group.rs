@@ -42,7 +42,7 @@ pub fn options(
         common: flags.list("peer-cert-allowed-cn"),
         hosts: flags.list("peer-cert-allowed-hostname"),
     };
-    // As in etcd, the system's CAs are trusted if no CA is given for the members.
+    // As in etcd, the system's CAs are trusted if `--peer-trusted-ca-file` is not given.
     let authority = file("peer-trusted-ca-file").or_else(system_authorities);
     let tls = match (file("peer-cert-file"), file("peer-key-file"), authority) {
         _ if !is_secure => None,

@@ -98,8 +98,8 @@ impl Listeners {
                 ("listen-metrics-urls", Serves::Metrics),
             ],
         )?;
-        // The raft group opens its own listeners, even without `--listen-peer-urls`. HTTP requests are answered only at the addresses
-        // that this flag names.
+        // The raft group opens its own peer listeners, even without `--listen-peer-urls`. But those listeners answer HTTP requests only
+        // at the addresses that this flag names.
         if flags.0.is_given("listen-peer-urls") {
             listeners.add(flags, data_dir, &PEERS, versions, &[("listen-peer-urls", Serves::Peers)])?;
         }

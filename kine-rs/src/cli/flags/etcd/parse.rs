@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 /// etcd's container images set this variable to their release. It belongs to no flag.
 const RELEASE_VARIABLE: &str = "ETCD_VERSION";
-/// Flags that are ignored in a configuration file. etcd's own sample file has a value for one of these flags that would be
-/// refused on the command line.
+/// Flags that are ignored in a configuration file. etcd's own sample file sets one of them to a value that would be refused on
+/// the command line.
 const NOT_IN_A_FILE: [&str; 3] = ["config-file", "discovery-fallback", "version"];
 
 /// The values of the flags, as text. A flag that was not given has its default.
@@ -140,7 +140,8 @@ impl Values {
         let on_command_line = self.given.clone();
         for (variable, value) in variables {
             if variable == RELEASE_VARIABLE {
-                self.warnings.push(format!("{variable} is not the variable of a flag"));
+                self.warnings
+                    .push(format!("{variable} is ignored, because no flag uses this environment variable"));
                 continue;
             }
             let Some(flag) = Flag::all().find(|flag| flag.variable() == variable) else {

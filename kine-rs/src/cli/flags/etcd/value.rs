@@ -99,7 +99,8 @@ fn check_url(url: &str) -> Result<(), String> {
     }
 }
 
-/// True if Go can split the text into host and port: it has a colon after the brackets of an IPv6 address, or exactly one colon.
+/// True if Go can split the text into host and port. For that, the text must have exactly one colon, or a colon after the
+/// brackets of an IPv6 address.
 fn is_host_and_port(text: &str) -> bool {
     match text.strip_prefix('[').map(|rest| rest.split_once(']')) {
         Some(after) => after.is_some_and(|(_, port)| port.starts_with(':')),

@@ -47,7 +47,7 @@ const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const VERSION: &str = "13";
 /// Length of a client's key once it is decoded.
 const KEY_BYTES: usize = 16;
-/// Messages that may wait for the call to take them. Further messages stay in the socket.
+/// Number of messages that may be queued until the gRPC call reads them. Further messages stay in the socket.
 const WAITING_MESSAGES: usize = 1;
 /// Bytes that a session reads at once. Most messages are short, and there can be many sessions.
 const READ_BUFFER_BYTES: usize = 8 << 10;
@@ -77,7 +77,7 @@ pub fn accept(calls: &Calls, mut request: Request<Body>, options: &Http) -> Resp
     let version = headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|version| version == VERSION);
     let (Some(key), true) = (key.cloned(), version) else { return refused(StatusCode::BAD_REQUEST) };
     if !origin_allowed(options, headers) {
-        return text(StatusCode::FORBIDDEN, "pages of this origin may not connect\n");
+        return text(StatusCode::FORBIDDEN, "web pages from this origin may not connect\n");
     }
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|protocol| protocol.to_str().ok());
     let bearer = protocol.is_some_and(|protocol| protocol.starts_with(BEARER));
@@ -122,7 +122,7 @@ impl Call {
         let connection = match upgrade.await {
             Ok(connection) => TokioIo::new(connection),
             Err(error) => {
-                tracing::debug!(%error, "a client left before its WebSocket was open");
+                tracing::debug!(%error, "a client disconnected before its WebSocket was open");
                 return;
             }
         };
@@ -234,8 +234,8 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{BEARER} {}", cookie.or(offered)?)).ok()
 }
 
-/// A browser lets a page read everything that comes through the page's WebSocket, but not the answer to a plain request. So a
-/// WebSocket is allowed only for an origin that CORS allows to read answers.
+/// Allows a WebSocket only from an origin that CORS allows. The server must check this itself, because a browser applies CORS
+/// only to plain requests, and lets any page read everything that comes through its WebSocket.
 fn origin_allowed(options: &Http, headers: &HeaderMap) -> bool {
     match headers.get(ORIGIN) {
         None => true,

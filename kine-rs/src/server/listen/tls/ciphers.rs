@@ -40,7 +40,7 @@ pub fn choose(suites: &mut Vec<SupportedCipherSuite>, options: &Tls) -> Result<(
         match suites.iter().find(|suite| go_name(suite) == full_name(name)) {
             Some(suite) => wanted.push(suite.suite()),
             None if NOT_OFFERED.contains(&name.as_str()) => {
-                tracing::warn!("TLS cipher suite {name} is not safe any more and not offered");
+                tracing::warn!("TLS cipher suite {name} is no longer safe, so this server does not offer it");
             }
             None => return Err(TlsError::CipherSuite(name.clone())),
         }

@@ -12,7 +12,7 @@ use raftstore::ProposeChangeError;
 use raftstore::membership::ChangeError;
 use tonic::{Code, Status};
 
-/// Number of the first of `REFUSALS`; the others follow in their order.
+/// The error number of the first entry of `REFUSALS`. The other entries are numbered consecutively.
 const FIRST_REFUSAL: u32 = 100;
 /// Only append to this list.
 const REFUSALS: [Refusal; 18] = [

@@ -13,7 +13,7 @@ impl Core {
                     .get(*key)
                     .is_some_and(|watcher| (watcher.stream, watcher.watch_id) == (*stream, *id))
             };
-            ensure(registered.watchers.iter().all(is_own), "a watch stream lists its own watchers")?;
+            ensure(registered.watchers.iter().all(is_own), "a watch stream must list only its own watchers")?;
             let count = |counts: fn(&Watcher) -> bool| {
                 registered.watchers.values().filter(|key| counts(&self.watchers[**key])).count()
             };
@@ -22,17 +22,17 @@ impl Core {
                 && registered.irregular == count(|watcher| watcher.create.watched.is_irregular());
             ensure(
                 are_counted,
-                "a watch stream counts its watchers that are behind, and its irregular ranges",
+                "a watch stream's counts of slow watchers and of irregular ranges must be correct",
             )?;
             let is_fed = registered.catching_up || registered.behind_count == 0;
-            ensure(is_fed, "a watch stream catches up while one of its watchers is behind")?;
+            ensure(is_fed, "a watch stream must be catching up while one of its watchers is behind")?;
         }
         let listed: usize = self.streams.values().map(|registered| registered.watchers.len()).sum();
-        ensure(listed == self.watchers.len(), "every watcher has a stream")?;
+        ensure(listed == self.watchers.len(), "every watcher must belong to a stream")?;
         let with_progress = self.watchers.iter().filter(|(_, watcher)| watcher.create.progress_notify);
         ensure(
             with_progress.count() == self.progress_watchers,
-            "the hub counts the watchers that want progress",
+            "the count of watchers that want progress notifications must be correct",
         )
     }
 }

@@ -98,7 +98,7 @@ impl Core {
         queued
     }
 
-    /// Marks a watcher as behind, so that `catch_up` feeds it from the revision `next` on.
+    /// Marks a watcher as behind, so that `catch_up` sends it the events from the history, starting at revision `next`.
     pub(super) fn fall_behind(&mut self, key: usize, next: i64) {
         self.stand(key, Standing::Behind);
         let watcher = &mut self.watchers[key];
@@ -119,7 +119,7 @@ impl Core {
         }
     }
 
-    /// Starts feeding the stream's watchers that are behind, unless that is under way.
+    /// Starts a catch-up job for the stream's watchers that are behind, unless such a job is already running.
     fn catch_up(&mut self, stream: u64) {
         let Some(registered) = self.streams.get_mut(&stream) else { return };
         if registered.catching_up || registered.behind.is_empty() {

@@ -57,12 +57,12 @@ impl<R: LeafValue> Builder<R> {
         leaf.bytes.shrink_to_fit();
         let (first, last) = (first.to_vec(), last.to_vec());
         let in_order = self.leaf(&first, last, Child::of(Node::Leaf(leaf)));
-        enforce(ensure(in_order, "the leaves of the index ascend"));
+        enforce(ensure(in_order, "the leaves of the index must be in ascending order"));
         self.bytes.clear();
         self.ends.clear();
     }
 
-    /// Appends a finished leaf with the keys `first` to `last`. Returns false if its keys are not above those of earlier leaves.
+    /// Appends a finished leaf whose keys range from `first` to `last`. Returns false if these keys do not sort after all earlier keys.
     pub(super) fn leaf(&mut self, first: &[u8], last: Vec<u8>, child: Child<R>) -> bool {
         let separator = if self.leaves.is_empty() {
             Vec::new()

@@ -40,7 +40,7 @@ impl<R: LeafValue> Child<R> {
             let mut is_kept = vec![true; leaf.len()];
             let mut next = 0;
             for key in keys {
-                // The key is usually in the entry after the previously removed one, which saves a search.
+                // The key is usually in the entry after the last removed entry. Checking that entry first saves a search.
                 let is_next = next < leaf.len()
                     && key.as_ref().strip_prefix(&leaf.prefix[..]) == Some(leaf.entry(next).0);
                 let at = if is_next { Some(next) } else { leaf.search(key.as_ref()).ok() };

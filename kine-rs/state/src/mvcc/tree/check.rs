@@ -29,10 +29,10 @@ impl<R: LeafValue> Child<R> {
     pub(super) fn check(&self) -> Result<(), Broken> {
         self.node.check_order()?;
         let (count, summary) = self.node.measure();
-        ensure(self.count == count, "a node of the index knows the number of its entries")?;
+        ensure(self.count == count, "a node of the index must store the correct number of its entries")?;
         ensure(
             self.summary.merge(summary) == self.summary,
-            "the summary of a node of the index covers its entries",
+            "the summary of a node of the index must cover its entries",
         )
     }
 }
@@ -40,7 +40,7 @@ impl<R: LeafValue> Child<R> {
 impl Leaf {
     fn check(&self) -> Result<(), Broken> {
         let ascend = (1..self.len()).all(|at| self.entry(at - 1).0 < self.entry(at).0);
-        ensure(ascend, "the keys of a leaf of the index ascend")
+        ensure(ascend, "the keys of a leaf of the index must be in ascending order")
     }
 }
 
@@ -51,17 +51,20 @@ impl<R: LeafValue> Branch<R> {
         let has_separators = ends.len() == children.len().saturating_sub(1)
             && ends.is_sorted()
             && ends.last().map_or(0, |end| *end as usize) == separators.len();
-        ensure(has_separators, "a branch of the index has one separator between each two children")?;
-        ensure(children.len() <= BRANCH_CHILDREN_MAX.get(), "a full branch of the index is split")?;
-        ensure(children.iter().all(|child| child.count > 0), "a branch of the index has no empty child")?;
+        ensure(has_separators, "a branch of the index must have one separator between adjacent children")?;
+        ensure(children.len() <= BRANCH_CHILDREN_MAX.get(), "a full branch of the index must be split")?;
+        ensure(
+            children.iter().all(|child| child.count > 0),
+            "a branch of the index must have no empty child",
+        )?;
         for (at, pair) in children.windows(2).enumerate() {
             let (left, right) = (&pair[0].node, &pair[1].node);
-            ensure(left.height() == right.height(), "all leaves of the index are on one level")?;
+            ensure(left.height() == right.height(), "all leaves of the index must be on the same level")?;
             let (before, after) = (left.edge(<[_]>::last), right.edge(<[_]>::first));
             let separator = self.separator(at);
             let separates = before.search(separator) == Err(before.len())
                 && matches!(after.search(separator), Ok(0) | Err(0));
-            ensure(separates, "a separator of the index lies between the keys of its two children")?;
+            ensure(separates, "a separator of the index must lie between the keys of its two children")?;
         }
         Ok(())
     }
@@ -109,7 +112,7 @@ mod tests {
             tree.check().unwrap_err().0
         };
         assert!(named(|branch| branch.ends.insert(0, 0)).contains("one separator between"));
-        assert!(named(|branch| branch.children.swap(3, 4)).contains("lies between"));
+        assert!(named(|branch| branch.children.swap(3, 4)).contains("must lie between"));
         assert!(named(|branch| branch.children[2].count += 1).contains("number of its entries"));
         assert!(named(|branch| branch.children[2] = Child::empty()).contains("no empty child"));
         let unordered = |branch: &mut Branch<()>| {

@@ -112,7 +112,7 @@ impl Leaf {
         Some(old)
     }
 
-    /// Replaces the bytes of entries `from..to` and moves the starts of all that follow.
+    /// Replaces the bytes of entries `from..to`, and adjusts the start offsets of all later entries.
     fn splice(&mut self, from: usize, to: usize, bytes: &[u8]) {
         let start = self.starts[from] as usize;
         let end = self.starts.get(to).map_or(self.bytes.len(), |&end| end as usize);

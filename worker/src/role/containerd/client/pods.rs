@@ -1,4 +1,5 @@
-//! Stops the pods of a container runtime: for `k0s reset` on a node whose runtime is the user's own, and when a node's pod range changes.
+//! Stops the pods of a container runtime. This is needed when a node's pod range changes, and for `k0s reset` on a node where the user
+//! runs their own runtime.
 //!
 //! Only a kubelet creates pods in a runtime, so all pods belong to k0s.
 

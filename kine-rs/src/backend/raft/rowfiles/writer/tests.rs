@@ -25,7 +25,7 @@ struct Store {
     places: Vec<(PathBuf, Range<u64>)>,
     files: Arc<RowFiles>,
     opened: Option<Opened>,
-    /// The location of the first row after the index image that the next start reads.
+    /// The next start reads a saved copy of the key index. This is the location of the first row that the copy does not cover.
     covered: Option<Location>,
 }
 
