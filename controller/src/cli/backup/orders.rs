@@ -58,7 +58,7 @@ impl Order {
                 if pin { Pin { archive, flags: TargetFlags::default() }.set(true, located) } else { Ok(()) }
             }
             Order::Adopt => print(&format!(
-                "the backup target now belongs to this cluster, and has the new archive {}\n",
+                "the target is this cluster's, and has the new archive {}\n",
                 save(located, true)?
             )),
             Order::Pin(pin) => pin.set(true, located),

@@ -22,9 +22,8 @@ impl Export {
             Vec::from_iter(members.iter().map(|member| format!("{}={}", member.name, member.peer_url)))
                 .join(",");
         let mut text = format!(
-            "The cluster refuses writes, and {file} has all its data. Copy this file to every controller, and stop k0s on all of them.\n\
-             On each controller, enter the data directory, and move db, datastore* and etcd away. Then run the command below that \
-             has the controller's name, and start upstream's k0s:\n"
+            "The cluster refuses writes, and {file} has all its data. Copy that to every controller, and stop k0s on all.\n\
+             On each, enter the data directory, move db, datastore* and etcd away, run its line, and start upstream's k0s:\n"
         );
         for member in &members {
             let flags = [
