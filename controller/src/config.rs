@@ -1,6 +1,6 @@
 //! The cluster configuration: `ClusterConfig` of `k0s.k0sproject.io/v1beta1`, as upstream k0s reads and writes it.
 //!
-//! The command line calls this module. The plan, the certificates and the kubeconfigs read the result.
+//! The command line calls this module. The result determines the components to run, their certificates and their kubeconfigs.
 //!
 //! Invariant: a [`K0sConfig`] from [`LoadedConfig::load`] obeys all of upstream's rules, and asks for no feature that this
 //! release lacks. All errors are reported together, each with the path of its field. Only [`Source::read`] and

@@ -103,7 +103,7 @@ enum Task {
     Peers,
     /// Build the add-ons that the manual recommends, and print the directory with their charts and images
     Addons,
-    /// Build groups of upstream/versions.toml, and print the directory with their programs
+    /// Build the named groups of programs that upstream/versions.toml defines, and print the directory with their programs
     Groups {
         #[arg(required = true)]
         names: Vec<String>,

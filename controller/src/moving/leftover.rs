@@ -62,8 +62,8 @@ pub async fn cluster_id(database: &SqlOptions) -> Result<Option<u64>> {
     })
 }
 
-/// `last_move` comes from the move record in the store `cluster_id`. It has the id of the store in which that move began, and the
-/// move's state.
+/// Classifies the store whose id is `cluster_id`. `last_move` comes from that store's move record, and has two parts: the id of
+/// the store in which the move began, and the move's state.
 fn classify(cluster_id: u64, last_move: Option<(u64, &MoveState)>, in_use: u64) -> Leftover {
     match last_move {
         _ if cluster_id == in_use => Leftover::InUse,

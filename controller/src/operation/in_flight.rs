@@ -170,7 +170,7 @@ impl Records {
             Some(InFlight {
                 operation: Operation::Upgrade,
                 progress: format!(
-                    "the controller {} is trying a new release",
+                    "the controller {} is testing a new release in an upgrade",
                     lease.annotations().get(NODE).unwrap_or(&name)
                 ),
                 remedy: format!(

@@ -177,7 +177,7 @@ pub fn issue(
         write((leaf, key), dir, signers, request, now)
     };
     match needed(request).try_for_each(renew) {
-        // Keep the old certificates, because the API server must start on a full disk, so that objects can be deleted.
+        // The disk is full, so keep the old certificates. The API server must still start, or nobody could delete objects.
         Err(PkiError::File(error))
             if error.source.kind() == io::ErrorKind::StorageFull
                 && needed(request).all(|leaf| PairFiles::new(dir, leaf.name).certificate.exists()) =>

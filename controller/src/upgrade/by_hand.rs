@@ -82,7 +82,7 @@ impl ByHand<'_> {
         if let Err(failure) = tokio::time::timeout(WRITE_WITHIN, write).await.unwrap_or_else(|_| Err(late()))
         {
             tracing::warn!(
-                "cannot notify the other controllers that this controller is trying a new release: {failure}"
+                "cannot notify the other controllers that this controller is testing a new release: {failure}"
             );
         }
     }

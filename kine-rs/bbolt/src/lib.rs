@@ -25,7 +25,7 @@
 //! which is why a snapshot can carry a SHA-256 after its last page (see [`has_trailer`]).
 //!
 //! In every bucket, the writer keeps and the reader checks this order of keys:
-//! `last record before < branch key <= first record below it`.
+//! `last key of the previous subtree < branch key <= first key of the branch key's own subtree`.
 //!
 //! # Why two passes
 //!

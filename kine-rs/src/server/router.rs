@@ -1,4 +1,4 @@
-//! The service of a client port: gRPC calls by service name, everything else by path.
+//! Routes the requests of a client port: gRPC calls by their service name, and all other requests by their path.
 
 use super::grpc::calls::{Calls, TakenOver};
 use super::grpc::measured::{Arrivals, Received, Sent};

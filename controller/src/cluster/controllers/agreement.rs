@@ -1,5 +1,5 @@
 //! Warns about every other controller whose security settings or address ranges differ from this controller's. `config::common`
-//! compares them. It also warns if this controller has a different CA than the leader.
+//! compares the settings. This module also warns if this controller has a different CA than the leader.
 
 use std::convert::Infallible;
 use std::path::PathBuf;

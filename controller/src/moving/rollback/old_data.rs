@@ -1,7 +1,7 @@
 //! Finds the data that the last move has left, and reads it as a snapshot.
 //!
-//! Invariant: the notes in `datastore.moves` only say where to look. Data is accepted only if its record of that move has reached
-//! the mark (`MoveState::Marked`), because the data then has every write that a client saw before the switch.
+//! Invariant: the file `datastore.moves` only says where to look for the data. The data is accepted only if the move record inside
+//! it has reached `MoveState::Marked`. It then has every write that was acknowledged before the clients switched to the new store.
 
 use std::collections::BTreeMap;
 use std::fs::File;

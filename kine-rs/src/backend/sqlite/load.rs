@@ -55,7 +55,7 @@ fn from_image(
     tracing::info!(
         keys = state.keys(),
         rows,
-        "read the saved copy of the key index, and the rows that were written later"
+        "the datastore has read the saved copy of the key index, and the rows that were written later"
     );
     Ok(Some(Loaded { state, covered: Some(covered) }))
 }

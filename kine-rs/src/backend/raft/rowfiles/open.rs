@@ -165,7 +165,7 @@ fn from_image(
     tracing::info!(
         keys = state.keys(),
         rows = state.next_location - covered,
-        "read the saved copy of the key index, and the rows that were written later"
+        "the datastore has read the saved copy of the key index, and the rows that were written later"
     );
     Ok(Some((state, covered)))
 }
