@@ -130,7 +130,9 @@ def type_command(machines: Machines, text: str, expectation: Expectation) -> Out
     def is_done() -> bool:
         outcome = machines.type(text).wait()
         outcomes.append(outcome)
-        return "repeat" not in expectation.words or (expectation.has_status(outcome) and expectation.has_output(outcome))
+        return "repeat" not in expectation.words or (
+            expectation.has_status(outcome) and expectation.has_output(outcome)
+        )
 
     until(is_done, pause=REPEAT_PAUSE_SECONDS)
     return outcomes[-1]

@@ -29,7 +29,7 @@ start() {
     # host.sh loads a kernel module, and must then see the real network to undo the module's side effect.
     [ -e /proc/sys/net/bridge ] || "$CHECKOUT/xtask/host.sh" "$SITE/tmp/first" true
     unshare --mount --net --pid --fork --kill-child --mount-proc "$0" inside &
-    trap 'PAGE= "$0" run "discard_all"; kill -KILL $!' TERM
+    trap 'PAGE=none "$0" run discard_all; kill -KILL $!' TERM
     until [ -e "$SITE/ready" ]; do kill -0 $! && sleep 0.05 || exit 1; done
     cut -d' ' -f1 "/proc/$!/task/$!/children" >"$SITE/pid.new"
     mv "$SITE/pid.new" "$SITE/pid"

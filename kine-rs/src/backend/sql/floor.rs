@@ -39,7 +39,7 @@ pub async fn has(connection: &mut Connection, place: Place) -> Result<bool, Erro
 pub async fn check(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     let floor = address.learned().floor;
     let Some(floor) = floor.filter(|_| address.settings().has_fenced_failover) else { return Ok(()) };
-    // The record's name includes the number of failovers (`era`). An operator who accepts the loss of writes in one failover
+    // The record's name includes the `era`, which grows with each loss. An operator who accepts the loss of writes in one failover
     // then does not also accept a loss in a later failover.
     let acceptance = format!("accept-loss/{}", era(floor));
     if quick(address, has(connection, floor)).await?
