@@ -235,6 +235,8 @@ fn a_controller_has_system_users_until_the_reset(machine: &Machine) {
     // Leave a component's cgroup behind, as a killed k0s does.
     let group = component_group(machine);
     machine.run(&format!("mkdir {group}; echo 'spec: {{api: {{port: x}}}}' >/etc/k0s/k0s.yaml"));
+    // This process stands for a killed component that has not finished exiting.
+    machine.run(&format!("sleep 3 >/dev/null 2>&1 & echo $! >{group}/cgroup.procs"));
     let said = machine.k0s("reset");
     assert!(said.contains("system users with non-default names are not removed"), "{said}");
     assert!(said.contains("deletes the backup archive") && said.contains("retired-by-restore-1"), "{said}");

@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use procfs::process::MountInfo;
 use worker::host::mounts;
@@ -15,6 +16,9 @@ const SLICE: &str = "kubepods.slice";
 /// The cgroup that the kubelet moves containerd to, and its parent. With systemd, these cgroups may belong to another containerd,
 /// so they are kept if they are in use.
 const OF_CONTAINERD: [&str; 2] = ["system.slice/containerd.service", "system.slice"];
+/// A killed process stays in its cgroup until the kernel has freed its memory, which can take seconds on a busy machine.
+const EMPTY_WITHIN: Duration = Duration::from_secs(30);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Removes the components' cgroups, which remain if k0s is killed. Their names are derived from the state directory
 /// `processes_dir`.
@@ -96,7 +100,21 @@ fn remove(group: &Path) -> io::Result<()> {
             remove(&entry.path())?;
         }
     }
-    fs::remove_dir(group)
+    let deadline = Instant::now() + EMPTY_WITHIN;
+    loop {
+        match fs::remove_dir(group) {
+            Ok(()) => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => {
+                std::thread::sleep(LOOK_EVERY)
+            }
+            Err(error) => {
+                return Err(io::Error::new(
+                    error.kind(),
+                    format!("cannot remove {}: {error}", group.display()),
+                ));
+            }
+        }
+    }
 }
 
 /// Directories that control groups are mounted at.
