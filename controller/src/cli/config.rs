@@ -82,7 +82,11 @@ impl Config {
             Config::Validate { config: Some(file) } => validate(&file, paths),
             Config::Validate { config: None } => {
                 let file = own_file(&paths)?;
-                validate(&file, paths).with_context(|| format!("{} is not valid", file.display()))?;
+                validate(&file, paths).map_err(|error| match error.is::<config::LoadError>() {
+                    // This error names the file already.
+                    true => error,
+                    false => error.context(format!("{} is not valid", file.display())),
+                })?;
                 eprintln!("{} is valid", file.display());
                 Ok(())
             }
