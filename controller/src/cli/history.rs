@@ -146,8 +146,9 @@ struct Query<'a> {
 impl Query<'_> {
     fn state(&self, point: Point, is_wanted: fn(&Selection, &Name) -> bool) -> anyhow::Result<State> {
         let state = self.source.state(point, |name| is_wanted(&self.selection, name))?;
+        let limit = if matches!(point, Point::Newest) { "" } else { " up to that time" };
         eprintln!(
-            "the last change in {} up to that time was at {}, revision {}",
+            "the last change in {}{limit} was at {}, revision {}",
             self.source.name(),
             shown(state.reached.0),
             state.reached.1

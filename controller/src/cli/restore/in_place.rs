@@ -123,7 +123,7 @@ impl Controller {
         if !kept.is_empty() {
             eprintln!(
                 "k0s deletes the replaced data when this controller is ready again. If you may need that data, copy it before you \
-                 start k0s. Release +k0s.101 keeps the data until you run `k0s datastore prune`"
+                 start k0s."
             );
         }
         Ok(())
