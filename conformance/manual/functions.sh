@@ -95,22 +95,20 @@ describe_machines() {
 
 ## The reader's terminal
 
-# Runs the command that machines.py has written. Variables, aliases and the working directory stay for the next command.
+# Runs the command that machines.py has written.
 in_terminal() {
     local script
     script=$(mktemp "$SITE/shared/.command-XXXXXX")
     {
-        echo 'shopt -s expand_aliases; set -a; . ~/.shell 2>/dev/null'
+        echo ". /run/checkout/conformance/manual/terminal.sh"
         cat "$SITE/command"
-        # shellcheck disable=SC2016 # The machine's shell expands these words.
-        printf '\n%s\n' 'exit $(($? + $({ export -p; alias; printf "cd %q\n" "$PWD"; } >~/.shell; echo 0)))'
     } >"$script"
     if [ -e "$SITE/keys" ]; then mv "$SITE/keys" "$script.keys"; else touch "$script.keys"; fi
     local machine
     machine=$(current)
     rm "$SITE/command"
-    at "$machine" "TERM=xterm NO_COLOR=1 script --quiet --flush --return /dev/null --command" \
-        "'stty cols $TERMINAL_COLUMNS; echo \$\$ >>/run/terminals; exec bash /run/shared/${script##*/}'" <"$script.keys"
+    at "$machine" "TERM=xterm NO_COLOR=1 PAGER=cat script --quiet --flush --return /dev/null --command" \
+        "'stty rows 50 cols $TERMINAL_COLUMNS; exec bash /run/shared/${script##*/}'" <"$script.keys"
 }
 
 # The next command reads these lines from its terminal.
@@ -147,7 +145,7 @@ eventually() {
     local deadline=$((SECONDS + PATIENCE_SECONDS)) said
     until said=$("$@" 2>&1); do
         [ $SECONDS -lt $deadline ] || { echo "waited $PATIENCE_SECONDS seconds for: $*" && echo "$said" && return 1; }
-        sleep 1
+        sleep 2
     done
 }
 

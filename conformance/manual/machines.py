@@ -4,6 +4,7 @@ All state is in one directory, so that a later run of `run.py` can continue on t
 """
 
 import os
+import re
 import signal
 import subprocess
 import tempfile
@@ -19,6 +20,8 @@ HERE = Path(__file__).resolve().parent
 COMMAND_SECONDS_MAX = 600
 # Limit for a condition that should become true within a minute or so.
 PATIENCE_SECONDS = 300
+# The test machines inherit the real machine's limit of open files, and may not be allowed to raise it.
+WARNING_OF_REAL_MACHINE = re.compile(r"^.* pre-flight check: Max\. file descriptors .*\n", re.MULTILINE)
 
 
 @dataclass
@@ -87,7 +90,9 @@ class Running:
     log: Path
 
     def so_far(self) -> Outcome:
-        return Outcome(self.process.poll(), output.on_screen(self.log.read_bytes().decode(errors="replace")))
+        status = self.process.poll()
+        raw = self.log.read_bytes().decode(errors="replace")
+        return Outcome(status, output.on_screen(WARNING_OF_REAL_MACHINE.sub("", raw)))
 
     def wait(self) -> Outcome:
         try:

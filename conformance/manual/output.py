@@ -31,8 +31,8 @@ VARYING = re.compile(
 
 def on_screen(raw: str) -> str:
     """Returns the text that stays visible on a terminal. Progress lines overwrite themselves after a carriage return."""
-    lines = ESCAPE_SEQUENCE.sub("", raw).split("\n")
-    return "\n".join(line.rstrip("\r").rsplit("\r", 1)[-1].rstrip() for line in lines).strip("\n")
+    lines = [line.rstrip("\r").rsplit("\r", 1)[-1] for line in raw.split("\n")]
+    return "\n".join(ESCAPE_SEQUENCE.sub("", line).rstrip() for line in lines).strip("\n")
 
 
 def matches(shown: str, printed: str) -> bool:

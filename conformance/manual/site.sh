@@ -20,8 +20,11 @@ start() {
     for file in "${K0S_TEST_BIN_DIR:?}"/*; do
         [ ! -f "$file" ] || cp -Ll "$file" "$SITE/programs" 2>/dev/null || cp -L "$file" "$SITE/programs"
     done
-    # Pages replace these two files, so they are copies. `kine` is ours on the machines.
+    # The iptables programs are scripts that need this directory beside them.
+    cp -r "$(dirname "$(realpath "$K0S_TEST_BIN_DIR/xtables-nft-multi")")/xtables" "$SITE/programs"
+    # On the machines, `kine` is ours.
     mv "$SITE/programs/kine" "$SITE/programs/go-kine"
+    # Pages may change these two files, so they are copies.
     cp "${K0S_TEST_K0S:?}" "$SITE/k0s"
     cp "${K0S_TEST_KINE:?}" "$SITE/kine"
     printf '127.0.0.1 localhost\n::1 localhost\n192.0.2.1 example.com\n' >"$SITE/hosts"

@@ -97,4 +97,4 @@ class Output(unittest.TestCase):
         self.assertFalse(output.matches_in_any_order("a\na", "a\nb"))
 
     def test_only_the_visible_text_of_a_terminal_counts(self):
-        self.assertEqual(output.on_screen("1%\r\x1b[Kdone\r\n\x1b[32mok\x1b[0m\r\n"), "done\nok")
+        self.assertEqual(output.on_screen("1%\r\x1b[Kdone\r\n\x1b[32mok\x1b[0m\r\nerased\r\x1b[2K"), "done\nok")

@@ -6,6 +6,8 @@ check_out() {
     local home=$SITE/machines/box/files/root entry
     local cache=$home/.cache/k0s-rs
     on box
+    # `make run` hides /run from its cluster.
+    here mount --bind /run/outside-home /srv
     mkdir -p "$home/k0s" "$cache/upstream" "$cache/target/first"
     tar -c -C "$CHECKOUT" --exclude={.git,.run,./target} . | tar -x -C "$home/k0s"
     ln "$SITE/k0s" "$cache/target/first/k0s"
@@ -21,4 +23,10 @@ END
 }
 
 # Prints the path under which a test machine finds a path of the real machine.
-on_machines() { echo "${1/#$HOME//run/outside-home}"; }
+on_machines() { echo "${1/#$HOME//srv}"; }
+
+use_address_of_web_server() {
+    local get='.cache/k0s-rs/target/first/k0s kubectl --data-dir k0s/.run get'
+    use 10.199.58.2 "$(here "$get nodes -o 'jsonpath={..addresses[0].address}'")"
+    use 30842 "$(here "$get service web -o 'jsonpath={..nodePort}'")"
+}
