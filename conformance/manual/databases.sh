@@ -16,7 +16,6 @@ new_database_machine() {
     [ ! -d "$SITE/machines/db" ] || return 0
     new_machine db 192.0.2.5 db.example.com
     at db bash -e <<'END'
-echo PAGER=cat >.shell
 mkdir -p /etc/db
 cd /etc/db
 new_certificate() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 "$@" 2>/dev/null; }
