@@ -107,7 +107,7 @@ in_terminal() {
     local machine
     machine=$(current)
     rm "$SITE/command"
-    at "$machine" "TERM=xterm NO_COLOR=1 PAGER=cat script --quiet --flush --return /dev/null --command" \
+    at "$machine" "env --default-signal TERM=xterm NO_COLOR=1 PAGER=cat script --quiet --flush --return /dev/null --command" \
         "'stty rows 50 cols $TERMINAL_COLUMNS; exec bash /run/shared/${script##*/}'" <"$script.keys"
 }
 

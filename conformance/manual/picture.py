@@ -22,13 +22,15 @@ def main() -> None:
     lines = [COMMAND.sub(r"$ \1", line) for line in lines]
     width = round(max(map(len, lines)) * CHARACTER_WIDTH_PX) + 2 * MARGIN_PX
     height = len(lines) * LINE_HEIGHT_PX + 2 * MARGIN_PX
-    print(f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" xml:space="preserve">')
+    print(f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}">')
     print('<rect width="100%" height="100%" rx="8" fill="#1b1f27"/>')
-    print('<g font-family="ui-monospace, Menlo, Consolas, monospace" font-size="14" style="white-space: pre">')
+    print('<g font-family="ui-monospace, Menlo, Consolas, monospace" font-size="14">')
     for index, line in enumerate(lines):
         colour = "#8fe39a" if line.startswith("$ ") else "#dde2ea"
         baseline = MARGIN_PX + index * LINE_HEIGHT_PX + 15
-        print(f'<text x="{MARGIN_PX}" y="{baseline}" fill="{colour}">{escape(line)}</text>')
+        # Browsers collapse ordinary spaces, which would destroy the columns of a table.
+        text = escape(line).replace(" ", "\N{NO-BREAK SPACE}")
+        print(f'<text x="{MARGIN_PX}" y="{baseline}" fill="{colour}">{text}</text>')
     print("</g></svg>")
 
 
