@@ -9,7 +9,7 @@ import re
 ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 # `...` as a word of its own, or `…` anywhere, stands for any text.
 OMISSION = re.compile(r" ?(?<!\S)\.\.\.(?!\S) ?| ?… ?")
-UNIT = r"(?:[µm]?s|m|min|[hdy]|[kKMG]i?B?|B|bytes?|seconds?|minutes?|hours?|days?)"
+UNIT = r"(?:[µm]?s|m|min|[hdy]|[KMG]i?B?|k?B|bytes?|seconds?|minutes?|hours?|days?)"
 VARYING = re.compile(
     "|".join(
         [

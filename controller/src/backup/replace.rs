@@ -34,8 +34,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReplaceError {
     #[error(
-        "the archive is a backup of another cluster: its CA differs from the CA in {0}. Nothing was replaced. Check the archive and \
-         --data-dir. To replace this cluster anyway, move {0} away and repeat the command"
+        "the archive is a backup of another cluster, or from before this cluster's CA was replaced by hand: its CA differs from \
+         the CA in {0}. Nothing was replaced. Check the archive and --data-dir. To replace this cluster anyway, move {0} away and repeat the command"
     )]
     OtherCluster(PathBuf),
     #[error(

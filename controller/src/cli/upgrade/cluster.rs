@@ -33,7 +33,7 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     if fleet.to_roll_back(&rollout).is_empty() {
         rollout = begin::record_rollback(prober, installed, &fleet, &rollout).await.context(REFUSED)?;
     }
-    let _bar = progress::waiting("rolling the cluster back");
+    let bar = progress::waiting("rolling the cluster back");
     let mut left = String::new();
     let mut since = Instant::now();
     let mut has_upgraded = !fleet.upgraded(&rollout).is_empty();
@@ -48,6 +48,8 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
             fleet::named(fleet.to_roll_back(&rollout).into_iter().chain(in_flight).map(|(id, _)| &id.1));
         has_upgraded |= !fleet.upgraded(&rollout).is_empty();
         if now.is_empty() {
+            // Erase the progress line, or the result would be appended to it.
+            drop(bar);
             match fleet::named(fleet.upgraded(&rollout).iter().map(|(id, _)| &id.1)).as_str() {
                 "" if !has_upgraded => eprintln!(
                     "stopped the Plan, which had upgraded no machine. To roll back the upgrade before that Plan, run this command again"
