@@ -161,7 +161,7 @@ async fn members_with_a_name_or_an_address_that_is_taken_are_refused() {
     machine.is_single = true;
     for (datastore, problem) in [
         (raft(), "--single is for a cluster of one"),
-        (machine.sqlite(), "shares its datastore with 1 others"),
+        (machine.sqlite(), "shares its datastore with 1 other"),
     ] {
         let error = machine.start(&datastore).await.err().unwrap().to_string();
         assert!(error.contains(problem), "{error}");

@@ -112,7 +112,7 @@ async fn sqlite_is_replaced_at_the_path_of_the_configuration() {
     let elsewhere = tempfile::tempdir().unwrap();
     let (machine, datastore) =
         stopped_cluster(|_| Datastore::Sqlite { file: elsewhere.path().join("k0s/own.db") }).await;
-    assert!(try_replace(ARCHIVE, &machine.paths, None).unwrap_err().contains("with --config"));
+    assert!(try_replace(ARCHIVE, &machine.paths, None).unwrap_err().contains("Use --config"));
     let other = Datastore::Sqlite { file: elsewhere.path().join("other.db") };
     fs::write(elsewhere.path().join("other.db"), "another program's").unwrap();
     assert!(try_replace(ARCHIVE, &machine.paths, Some(&other)).unwrap_err().contains("has not used"));

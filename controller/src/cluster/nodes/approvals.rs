@@ -377,7 +377,7 @@ mod tests {
 
     #[test]
     fn a_request_that_breaks_a_rule_is_shown_instead_of_approved() {
-        for (name, expected) in [("n1", "approval"), ("10.96.0.1", "for system:node:n1: 10.96.0.1 is a name")]
+        for (name, expected) in [("n1", "approval"), ("10.96.0.1", "of system:node:n1: 10.96.0.1 is a name")]
         {
             Decision::of::<Approvals>(facts("c2", &Wanted { names: &[name], ..USUAL }))
                 .check(|_| "approval".to_owned(), &[expected]);
