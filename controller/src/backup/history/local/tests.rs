@@ -59,11 +59,12 @@ impl Site {
 
     /// Starts the recorder, and waits until it has recorded a new change.
     fn record(&mut self) {
-        let paths = self.paths.clone();
-        self.recorder = Some(self.runtime.spawn(async move { match record(&paths).await {} }));
         let first = self.runtime.block_on(self.datastore.revision()).unwrap();
         let files = || segments::list(&directory(&self.paths)).unwrap_or_default().len();
+        // Count the files before the recorder starts, because it may create its file at once.
         let files_before = files();
+        let paths = self.paths.clone();
+        self.recorder = Some(self.runtime.spawn(async move { match record(&paths).await {} }));
         until("the recorder", || {
             self.runtime.block_on(self.datastore.put("/registry/marks/mark", Vec::new())).unwrap();
             let last = segments::last_frame(&directory(&self.paths)).ok()??;
