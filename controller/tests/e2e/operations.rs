@@ -119,7 +119,7 @@ fn no_second_controller_is_upgraded_without_force(cluster: &Cluster, new: &Path)
     });
     apply(cluster, &json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata}));
     let refusal = error_of(dry_upgrade(cluster, new));
-    assert!(refusal.contains("the controller other is trying") && refusal.contains("--force"), "{refusal}");
+    assert!(refusal.contains("the controller other is testing") && refusal.contains("--force"), "{refusal}");
     run(dry_upgrade(cluster, new).arg("--force"));
     follow(cluster, &refusal, "k0s kubectl delete lease");
     assert_eq!(operations(cluster), [""; 0]);
