@@ -350,7 +350,7 @@ mod tests {
             bad[at] ^= 4;
             connection.execute("UPDATE rows SET data = ?1", [bad]).unwrap();
             let error = heads(&connection, 0, 10).unwrap_err();
-            assert!(error.to_string().contains("the rows up to 2 are damaged"), "{error}");
+            assert!(error.to_string().contains("the rows up to row 2 are damaged"), "{error}");
         }
     }
 }
