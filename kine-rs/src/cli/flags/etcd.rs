@@ -558,8 +558,7 @@ mod tests {
                     --initial-advertise-peer-urls=http://127.0.0.1:2380";
         assert_eq!(other, text);
         let twice = cluster("a=http://127.0.0.1:2380,b=http://y:2380,c=http://z:2380,c=http://y:2380");
-        let text =
-            "--initial-cluster has duplicate url http://y:2380, for b and for c: give each member its own URL";
+        let text = "--initial-cluster has duplicate url http://y:2380, for b and for c: give each member its own URL";
         assert_eq!(twice.unwrap().unwrap_err().to_string(), text);
         let srv = VerifyError::Discovery("discovery-srv");
         assert_eq!(etcd(&["--discovery-srv=x"]).unwrap_err(), srv);
