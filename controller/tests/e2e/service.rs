@@ -24,8 +24,11 @@ case $1 in
     start)
         group=$(awk '$3 ~ /^cgroup2?$/ { print $2; exit }' /proc/mounts)/$name.service
         mkdir -p "$group"
-        setsid sh -c "echo 0 >$group/cgroup.procs; exec $(sed -n 's/^ExecStart=//p' "$unit")" >/run/log 2>&1 &
+        rm -f /run/detached
+        setsid sh -c ": >/run/detached; echo 0 >$group/cgroup.procs; exec $(sed -n 's/^ExecStart=//p' "$unit")" >/run/log 2>&1 &
         echo $! >"/run/$name.pid"
+        # Until the service has its own session, the end of the caller's terminal would kill it.
+        until [ -e /run/detached ]; do sleep 0.05; done
         ;;
     stop)
         kill "$(cat "/run/$name.pid")"
