@@ -15,14 +15,8 @@ readonly DATABASE_PASSWORD=example-password
 new_database_machine() {
     [ ! -d "$SITE/machines/db" ] || return 0
     new_machine db 192.0.2.5 db.example.com
-    at db bash -e <<'END'
-mkdir -p /etc/db
-cd /etc/db
-new_certificate() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 "$@" 2>/dev/null; }
-new_certificate -subj /CN=database-ca -keyout ca.key -out /run/shared/db-ca.crt
-new_certificate -subj /CN=db.example.com -keyout server.key -out server.crt -CA /run/shared/db-ca.crt -CAkey ca.key \
-    -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:db.example.com,IP:192.0.2.5
-END
+    new_server_certificate db DNS:db.example.com,IP:192.0.2.5
+    at db 'mkdir -p /etc/db; cp /run/shared/db.crt /etc/db/server.crt; cp /run/shared/db.key /etc/db/server.key'
 }
 
 # Starts PostgreSQL. The first call creates a server that allows only local logins. Its files are in /var/lib/postgresql/data.
@@ -110,6 +104,3 @@ give_database_files() {
         at "$name" 'install -D -m 600 /dev/stdin /etc/k0s/db-password; cp /run/shared/db-ca.crt /etc/k0s' <<<"$DATABASE_PASSWORD"
     done
 }
-
-# Adds the servers' CA to the CAs that the operating system of a machine trusts.
-trust_database_ca() { at "${1:-$(current)}" 'cat /run/shared/db-ca.crt >>/etc/ssl/certs/ca-certificates.crt'; }

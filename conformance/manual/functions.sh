@@ -6,6 +6,8 @@
 export MACHINE_PATH=/run/stand-ins:/usr/local/sbin:/usr/local/bin:/run/programs:/usr/sbin:/usr/bin:/sbin:/bin
 readonly PATIENCE_SECONDS=300
 readonly TERMINAL_COLUMNS=100
+# This flag saves a third of a controller's start on pages that need only the Kubernetes API.
+export API_ALONE=--disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
 
 ## Machines
 
@@ -78,7 +80,7 @@ discard_all() {
 at() {
     [ -d "$SITE/machines/$1" ] || new_machine "$1"
     "$CHECKOUT/xtask/host.sh" --enter "$SITE/machines/$1" env -i -C /root PATH="$MACHINE_PATH" HOME=/root USER=root LANG=C.UTF-8 \
-        SHELL=/bin/bash GOGC=400 bash -e -o pipefail -c "${*:2}"
+        SHELL=/bin/bash GOGC=400 PYTHONPATH=/run/checkout/conformance/manual bash -e -o pipefail -c "${*:2}"
 }
 
 here() { at "$(current)" "$@"; }
@@ -147,6 +149,25 @@ eventually() {
         [ $SECONDS -lt $deadline ] || { echo "waited $PATIENCE_SECONDS seconds for: $*" && echo "$said" && return 1; }
         sleep 2
     done
+}
+
+## Certificates of other servers
+
+# Makes a key and a certificate. The arguments are further arguments of `openssl req`.
+new_certificate() { openssl req -config /dev/null -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 30 "$@" 2>/dev/null; }
+
+# Arguments: NAME, and the server's names, such as DNS:example.com. Writes a new CA to NAME-ca.crt and NAME-ca.key, and the
+# server's certificate to NAME.crt and NAME.key.
+new_server_certificate() {
+    new_certificate -subj "/CN=$1-ca" -addext basicConstraints=critical,CA:TRUE -keyout "$1-ca.key" -out "$1-ca.crt"
+    new_certificate -subj "/CN=$1" -addext "subjectAltName=$2" -CA "$1-ca.crt" -CAkey "$1-ca.key" -keyout "$1.key" -out "$1.crt"
+}
+
+# Makes machines trust the CA certificate in the file of the first argument. Call this before k0s starts, because k0s reads the
+# system's CA certificates only once.
+trust() {
+    local name
+    for name in "${@:2}"; do at "$name" "cat /run/shared/$1 >>/etc/ssl/certs/ca-certificates.crt"; done
 }
 
 ## Clusters. The further arguments of these functions are flags for `k0s install`.

@@ -40,27 +40,9 @@ END
     serve_releases
 }
 
-# Starts https://example.com in the site, with a certificate from a new CA. The server ends with the site.
+# Starts https://example.com in the site, with a certificate from the new CA releases-ca.crt. The server ends with the site.
 serve_releases() {
-    local new=(openssl req -config /dev/null -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc)
-    "${new[@]}" -subj /CN=releases -addext basicConstraints=critical,CA:TRUE -keyout releases-ca.key -out releases-ca.crt 2>/dev/null
-    "${new[@]}" -subj /CN=example.com -addext subjectAltName=DNS:example.com -CA releases-ca.crt -CAkey releases-ca.key \
-        -keyout releases.key -out releases.crt 2>/dev/null
-    setsid --fork python3 - >"$SITE/tmp/releases.log" 2>&1 <<'END'
-import functools, http.server, ssl
-
-handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory="www")
-server = http.server.ThreadingHTTPServer(("192.0.2.1", 443), handler)
-tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-tls.load_cert_chain("releases.crt", "releases.key")
-server.socket = tls.wrap_socket(server.socket, server_side=True)
-server.serve_forever()
-END
+    new_server_certificate releases DNS:example.com
+    setsid --fork python3 -B "$MANUAL/https.py" releases www </dev/null >"$SITE/tmp/releases.log" 2>&1
     eventually curl -fsS --cacert releases-ca.crt https://example.com/k0s/stable/index.yaml
-}
-
-# Makes the machines trust the web server. Call this before k0s starts, because k0s reads the CA certificates only once.
-trust_release_server() {
-    local name
-    for name; do at "$name" 'cat /run/shared/releases-ca.crt >>/etc/ssl/certs/ca-certificates.crt'; done
 }

@@ -65,7 +65,7 @@ stop() {
 
 with_functions() {
     cd "$SITE/shared"
-    export TMPDIR=$SITE/tmp
+    export TMPDIR=$SITE/tmp PYTHONPATH=$MANUAL
     unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY KUBECONFIG
     shopt -s inherit_errexit
     # shellcheck source=conformance/manual/functions.sh

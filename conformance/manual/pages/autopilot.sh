@@ -10,7 +10,7 @@ start_cluster() {
     use 9f86d081... "$(cut -d' ' -f1 "$PUBLISHED/$(next_binary).sha256")"
     # The page's maintenance window must be closed, on whichever day the test runs.
     use Sunday "$(LC_ALL=C date -d '3 days' +%A)"
-    trust_release_server controller-1 worker-1
+    trust releases-ca.crt controller-1 worker-1
     start_controller
     join_worker worker-1
     here 'k0s check --timeout=5m' >"$SITE/tmp/check.log" 2>&1 || { cat "$SITE/tmp/check.log" && return 1; }

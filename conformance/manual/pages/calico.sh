@@ -5,7 +5,7 @@ readonly POOLS=ippools.crd.projectcalico.org
 
 # Starts a controller, creates an IP pool as Calico would, and gives the terminal an editor that changes the pool.
 start_with_pool() {
-    start_controller --disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
+    start_controller "$API_ALONE"
     eventually here k0s kubectl -n kube-system get daemonset/calico-node
     cat >pool.yaml <<END
 apiVersion: crd.projectcalico.org/v1

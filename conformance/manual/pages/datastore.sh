@@ -37,15 +37,12 @@ copy_database_ca() {
 # Starts the real etcd with TLS on the machine `etcd`, and gives the current machine the files of a client.
 start_external_etcd() {
     new_machine etcd 192.0.2.7
+    new_server_certificate etcd IP:192.0.2.7
+    new_certificate -subj /CN=client -CA etcd-ca.crt -CAkey etcd-ca.key -keyout etcd-client.key -out etcd-client.crt
     at etcd bash -e <<'END'
-new_certificate() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 "$@" 2>/dev/null; }
-new_certificate -subj /CN=etcd-ca -keyout ca.key -out etcd-ca.crt
-for name in server client; do
-    new_certificate -subj /CN=$name -keyout etcd-$name.key -out etcd-$name.crt -CA etcd-ca.crt -CAkey ca.key \
-        -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:192.0.2.7
-done
+cp /run/shared/etcd*.{crt,key} .
 setsid --fork etcd --listen-client-urls https://192.0.2.7:2379 --advertise-client-urls https://192.0.2.7:2379 --client-cert-auth \
-    --trusted-ca-file etcd-ca.crt --cert-file etcd-server.crt --key-file etcd-server.key </dev/null >etcd.log 2>&1
+    --trusted-ca-file etcd-ca.crt --cert-file etcd.crt --key-file etcd.key </dev/null >etcd.log 2>&1
 END
     eventually external_etcdctl endpoint health
     here 'install -D -m 600 -t /etc/k0s /run/machines/etcd/files/root/etcd-{ca.crt,client.crt,client.key}'

@@ -4,7 +4,7 @@
 # Starts a controller, and then changes its configuration file, so that the status asks for a restart.
 start_controller_with_a_warning() {
     save /etc/k0s/k0s.yaml <<<'spec: {}'
-    start_controller --disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
+    start_controller "$API_ALONE"
     save /etc/k0s/k0s.yaml <<<'spec: {api: {sans: [kubernetes.example.com]}}'
     eventually here 'k0s status | grep spec.api.sans'
 }

@@ -4,7 +4,6 @@
 # shellcheck source=conformance/manual/databases.sh
 . "$MANUAL/databases.sh"
 
-readonly API_ALONE=--disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
 
 start_cluster_and_database() {
     start_postgres

@@ -3,7 +3,7 @@
 
 # Starts a controller, upgrades it so that it has a release to roll back to, and begins a rotation that restarts nothing.
 upgrade_and_begin_a_rotation() {
-    start_controller --disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
+    start_controller "$API_ALONE"
     # The newer release is this k0s with another number.
     here python3 - <<'END'
 import pathlib, subprocess

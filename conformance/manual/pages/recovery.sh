@@ -2,14 +2,13 @@
 # Functions for docs/operating/recovery.md.
 
 # The page needs no pods, so the controllers do without these components.
-readonly FEW_COMPONENTS=--disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
 
 # Lets machines join the current one. They start at the same time, which is faster than one after the other.
 join_together() {
     local name
     for name; do
         here k0s token create --role=controller --expiry=1h --wait | at "$name" 'install -D -m 600 /dev/stdin /etc/k0s/token'
-        at "$name" k0s install controller --token-file /etc/k0s/token --start "$FEW_COMPONENTS"
+        at "$name" k0s install controller --token-file /etc/k0s/token --start "$API_ALONE"
     done
     wait_until_ready "$@"
     eventually here k0s etcd health

@@ -20,7 +20,7 @@ stop_sandbox() {
 make_backups() {
     save /etc/k0s/k0s.yaml controller-1 <<<'spec: {backup: {target: /mnt/backup, continuous: true}}'
     at controller-1 mkdir /mnt/backup
-    start_controller --disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
+    start_controller "$API_ALONE"
     eventually here "k0s status | grep '^Backup reaches'"
     here 'k0s kubectl create namespace shop; k0s kubectl create configmap settings -n shop --from-literal currency=EUR'
     eventually here "k0s history list -n shop | grep configmaps/settings"

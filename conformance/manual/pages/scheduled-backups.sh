@@ -54,7 +54,7 @@ print(prefix + "1" + "".join("qpzry9x8gf2tvdw0s3jn54khce6mua7l"[value] for value
 ' "$1"
 }
 
-start_small_controller() { start_controller --disable-components=kube-controller-manager,kube-scheduler,konnectivity-server; }
+start_small_controller() { start_controller "$API_ALONE"; }
 
 # Creates a ConfigMap with this name, and waits until the continuous backup has it.
 save_a_change() {

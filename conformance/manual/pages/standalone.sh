@@ -9,7 +9,7 @@ create_databases() {
     create_postgres_database kubernetes kine secret
     start_mariadb
     create_mariadb_database kubernetes kine secret
-    trust_database_ca controller-1
+    trust db-ca.crt controller-1
 }
 
 write_a_key() { here 'etcdctl put greeting hello >/dev/null; etcdctl get greeting | grep -x hello >/dev/null'; }

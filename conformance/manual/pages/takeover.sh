@@ -39,7 +39,7 @@ start_upstream_controllers() {
         save /etc/k0s/k0s.yaml <<<'spec: {storage: {type: etcd}}'
         [ "$name" = "$1" ] || at "$1" tar -cP /var/lib/k0s/pki | here tar -xP
         # Only the cluster of one controller gets a worker.
-        here k0s install controller --config /etc/k0s/k0s.yaml ${2:+--disable-components=kube-controller-manager,kube-scheduler,konnectivity-server}
+        here k0s install controller --config /etc/k0s/k0s.yaml ${2:+"$API_ALONE"}
         here 'k0s controller --init-only >init.log 2>&1; ln -s /run/programs/etcd /var/lib/k0s/bin/etcd'
         install_upstream "$name" --data-dir=etcd --name="$name" --initial-cluster="${members#,}" --listen-peer-urls="$url" \
             --initial-advertise-peer-urls="$url" --peer-client-cert-auth --peer-trusted-ca-file=pki/etcd/ca.crt \

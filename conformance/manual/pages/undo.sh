@@ -3,7 +3,7 @@
 
 # Starts a controller with the namespace `shop`. All example times of the page then stand for a moment at which the shop was intact.
 start_shop() {
-    start_controller --disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
+    start_controller "$API_ALONE"
     here 'k0s kubectl create namespace shop
         k0s kubectl create deployment web -n shop --image nginx:1.27
         k0s kubectl create configmap settings -n shop --from-literal currency=EUR' >/dev/null

@@ -10,7 +10,7 @@ readonly ALL_MACHINES=(controller-1 controller-2 witness-1 worker-1)
 start_cluster() {
     local name
     publish_next_release
-    trust_release_server "${ALL_MACHINES[@]}"
+    trust releases-ca.crt "${ALL_MACHINES[@]}"
     for name in "${ALL_MACHINES[@]}"; do ln "$PUBLISHED/$(next_binary)" "$SITE/machines/$name/files/root"; done
     start_controller
     join_controller controller-2

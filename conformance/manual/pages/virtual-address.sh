@@ -2,11 +2,10 @@
 # Functions for docs/operating/virtual-address.md.
 
 # The page needs no pods, so the controllers do without these components.
-readonly FEW_COMPONENTS=--disable-components=kube-controller-manager,kube-scheduler,konnectivity-server
 
 start_two_controllers() {
-    start_controller "$FEW_COMPONENTS"
-    join_controller controller-2 "$FEW_COMPONENTS"
+    start_controller "$API_ALONE"
+    join_controller controller-2 "$API_ALONE"
 }
 
 # The page has restarted controller-1. This restarts controller-2, and waits until a new kubeconfig works through the virtual IP.
