@@ -1,13 +1,14 @@
 # shellcheck shell=bash
 # Functions for docs/operating/troubleshooting.md.
 
-# Starts a single node whose API port is in use, and waits until k0s has exited for that reason.
+# Installs a single node, and lets another process take its API port. Then starts the service as a boot would, and waits until
+# k0s has exited because of the port.
 start_with_port_in_use() {
     add_images
+    here k0s install controller --single >/dev/null
     here 'setsid --fork python3 -m http.server --directory /srv 6443 </dev/null >/dev/null 2>&1'
     eventually here curl -fsS http://localhost:6443
-    # The installation may report the failed start, too.
-    here k0s install controller --single --start || true
+    here systemctl start k0scontroller
     eventually here "k0s logs k0s | grep 'is in use by'"
 }
 
