@@ -1,8 +1,7 @@
 # shellcheck shell=bash
 # Functions for docs/operating/virtual-address.md.
 
-# The page needs no pods, so the controllers do without these components.
-
+# The page needs no pods, so the controllers run only the API.
 start_two_controllers() {
     start_controller "$API_ALONE"
     join_controller controller-2 "$API_ALONE"
