@@ -4,7 +4,6 @@
 # shellcheck source=conformance/manual/databases.sh
 . "$MANUAL/databases.sh"
 
-
 start_cluster_and_database() {
     start_postgres
     create_postgres_database kubernetes
@@ -42,7 +41,8 @@ restore_export_on() {
     local name cluster=controller-1=https://192.0.2.11:2380,controller-2=https://192.0.2.12:2380,controller-3=https://192.0.2.13:2380
     for name; do
         at "$name" etcdutl snapshot restore /root/export.db --name "$name" --initial-cluster "$cluster" \
-            --initial-advertise-peer-urls "https://192.0.2.1${name#*-}:2380" --data-dir /var/lib/k0s/etcd --log-level error
+            --initial-advertise-peer-urls "https://192.0.2.1${name#*-}:2380" --data-dir /var/lib/k0s/etcd 2>etcdutl.log ||
+            { cat etcdutl.log && return 1; }
     done
 }
 
