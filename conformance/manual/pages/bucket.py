@@ -1,27 +1,28 @@
 #!/usr/bin/env python3
-"""Stands in for an S3 server on port 9000. It keeps each object as a file, so a bucket can also be read as a directory.
+"""Stands in for an S3 server. It keeps each object as a file, so a bucket can also be read as a directory.
 
 It lists, gets, puts and deletes whole objects, and checks only the key ID of a request, not the signature.
 controller/tests/e2e/long/bucket.rs tests k0s with a real server.
 
-Usage: bucket.py DIRECTORY CERTIFICATE KEY
+Usage: bucket.py NAME DIRECTORY serves the buckets in the directory with the certificate NAME.crt and the key NAME.key.
 """
 
-import ssl
 import sys
 import tempfile
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from urllib.parse import parse_qs, unquote, urlsplit
 from xml.sax.saxutils import escape
 
-ROOT = Path(sys.argv[1])
+from https import serve
+
+ROOT = Path(sys.argv[2])
 
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
-    def serve(self) -> None:
+    def handle_request(self) -> None:
         url = urlsplit(self.path)
         path = ROOT / unquote(url.path).lstrip("/")
         content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
@@ -44,7 +45,7 @@ class Handler(BaseHTTPRequestHandler):
         else:
             self.answer(404, b"<Error><Code>NoSuchKey</Code></Error>")
 
-    do_GET = do_PUT = do_DELETE = serve
+    do_GET = do_PUT = do_DELETE = handle_request
 
     def answer(self, status: int, content: bytes = b"") -> None:
         self.send_response(status)
@@ -66,8 +67,4 @@ def listing(bucket: Path, folder: str) -> bytes:
 
 
 if __name__ == "__main__":
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(sys.argv[2], sys.argv[3])
-    server = ThreadingHTTPServer(("", 9000), Handler)
-    server.socket = tls.wrap_socket(server.socket, server_side=True)
-    server.serve_forever()
+    serve(sys.argv[1], Handler)

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Functions for docs/operating/disaster-recovery.md.
 
-# shellcheck disable=SC1091 # That script is checked on its own.
+# shellcheck source=conformance/manual/pages/scheduled-backups.sh
 . "$MANUAL/pages/scheduled-backups.sh"
 
 # Starts controller-1 and worker-1. The backups can be read as the directory /mnt/backup, and as s3://example/cluster.
