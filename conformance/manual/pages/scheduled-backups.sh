@@ -1,20 +1,13 @@
 # shellcheck shell=bash
 # Functions for docs/operating/scheduled-backups.md. disaster-recovery.sh uses some of them, too.
 
-# Serves s3://example at https://s3.example.com:9000. The certificate of its CA is /run/shared/s3-ca.crt.
+# Serves s3://example at https://s3.example.com, with a certificate from the new CA s3-ca.crt. The server ends with the site.
 start_bucket() {
-    local new_key=(-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes)
-    openssl req -x509 "${new_key[@]}" -subj /CN=s3-ca -keyout s3-ca.key -out s3-ca.crt 2>/dev/null
-    openssl req -x509 "${new_key[@]}" -subj /CN=s3.example.com -keyout s3.key -out s3.crt -CA s3-ca.crt -CAkey s3-ca.key \
-        -addext subjectAltName=DNS:s3.example.com -addext basicConstraints=CA:FALSE 2>/dev/null
+    new_server_certificate s3 DNS:s3.example.com
     mkdir -p buckets/example/cluster
-    new_machine s3 192.0.2.50 s3.example.com
-    save /etc/systemd/system/s3.service s3 <<END
-[Service]
-ExecStart=python3 /run/checkout/conformance/manual/pages/bucket.py /run/shared/buckets /run/shared/s3.crt /run/shared/s3.key
-END
-    at s3 systemctl start s3
-    eventually at s3 curl --silent --cacert /run/shared/s3-ca.crt https://s3.example.com:9000
+    echo '192.0.2.1 s3.example.com' >>"$SITE/hosts"
+    setsid --fork python3 -B "$MANUAL/pages/bucket.py" s3 buckets </dev/null >"$SITE/tmp/bucket.log" 2>&1
+    eventually curl -sS --cacert s3-ca.crt https://s3.example.com
 }
 
 # Makes the files of s3://example/cluster the directory /mnt/backup of a machine.
@@ -64,7 +57,7 @@ save_a_change() {
 }
 
 # From now on, the page's example time stands for the present moment.
-note_time() { use '2027-01-05 14:02' "$(date '+%F %T.%N')"; }
+note_time() { use '2026-12-31 18:08:04' "$(date '+%F %T.%N')"; }
 
 # Starts the restored controller. It must have the change from before the noted time, but not the later change.
 start_at_noted_time() {
