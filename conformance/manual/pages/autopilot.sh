@@ -43,9 +43,17 @@ expect_old_release() {
 
 open_window() { here "sed 's/periodic: .*/periodic: {startTime: \"00:00\", length: 24h}/' update-config.yaml | k0s kubectl apply -f -"; }
 
-# Opens the maintenance window, and closes it during the controller's trial, so that the worker must wait for the next window.
+# Opens the maintenance window until the channel's Plan has begun, and then closes it.
 close_window_during_plan() {
     open_window
-    wait_for_release controller-1 "$(next_release)"
-    eventually here k0s kubectl apply -f update-config.yaml
+    wait_for_plan SchedulableWait
+    close_window
 }
+
+close_window() {
+    eventually here k0s kubectl apply -f update-config.yaml
+    wait_for_plan 'is closed'
+}
+
+# Waits until the Plan no longer waits for the window.
+expect_plan_to_continue() { eventually here "k0s kubectl get plan --no-headers | grep -v 'is closed'"; }
