@@ -161,5 +161,6 @@ ask_once() {
     eventually at db "etcdctl $3"
     # shellcheck disable=SC2016 # The machine's shell expands these words.
     at db 'kill $(cat kine.pid)'
+    # The exit status of a killed program does not matter here.
     wait $! || true
 }
