@@ -253,7 +253,7 @@ impl Agent {
         let kubeconfig = options.paths.kubelet_kubeconfig_in_use();
         let connect: Connect = Arc::new(move || {
             let kubeconfig = kubeconfig.clone();
-            Box::pin(async move { role::api_client::of_file(&kubeconfig).await.ok() })
+            Box::pin(async move { role::api_client::shared_of_file(&kubeconfig).await.ok() })
         });
         let profile = profile::Source {
             profile: options.profile.clone(),

@@ -18,6 +18,12 @@ pub async fn of_file(file: &Path) -> Result<Client, Box<dyn std::error::Error + 
     Ok(client(config(Kubeconfig::read_from(file)?).await?)?)
 }
 
+/// Like [`of_file`], but the client shares one connection with the other clients of this node.
+#[doc(hidden)]
+pub async fn shared_of_file(file: &Path) -> Result<Client, Box<dyn std::error::Error + Send + Sync>> {
+    Ok(kube_client::build_shared(&config(Kubeconfig::read_from(file)?).await?)?)
+}
+
 pub(crate) async fn config(mut kubeconfig: Kubeconfig) -> Result<Config, KubeconfigError> {
     // If the kubeconfig names no proxy, kube parses `HTTPS_PROXY` and rejects values that Go programs accept. So set a dummy
     // proxy here, and remove it below.

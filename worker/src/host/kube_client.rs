@@ -2,6 +2,9 @@
 //!
 //! Invariant: no request waits for ever. Callers provide the address and the credentials.
 
+mod shared_connection;
+
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,12 +15,12 @@ use futures::stream::{self, BoxStream};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body, Frame};
 use hyper::{Request, Response};
-use kube::client::ClientBuilder;
+use kube::client::{ClientBuilder, ConfigExt};
 use kube::{Client, Config};
 use tokio::time::{Instant, timeout_at};
 use tower::layer::layer_fn;
 use tower::timeout::TimeoutLayer;
-use tower::{BoxError, Service};
+use tower::{BoxError, Service, ServiceBuilder};
 
 /// Timeout for connecting to a server on this machine.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
@@ -32,6 +35,23 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 const SILENT_MAX: Duration = Duration::from_secs(300);
 /// Read timeout of a connection to a temporary API server.
 const TEMPORARY_SILENT_MAX: Duration = Duration::from_secs(30);
+
+static REQUESTS: AtomicU64 = AtomicU64::new(0);
+static RECEIVED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// The traffic of this process's long-running clients since its start, for the metrics.
+pub struct Traffic {
+    pub requests: u64,
+    /// The size of the replies' bodies, including the events of watches.
+    pub received_bytes: u64,
+}
+
+pub fn traffic() -> Traffic {
+    Traffic {
+        requests: REQUESTS.load(Ordering::Relaxed),
+        received_bytes: RECEIVED_BYTES.load(Ordering::Relaxed),
+    }
+}
 
 /// The purpose of a client, which determines its timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +85,24 @@ pub fn build(mut config: Config, usage: Usage) -> kube::Result<Client> {
     })
 }
 
-/// Ends a request whose reply is not complete in time.
+/// Builds a client for a node that shares its connection with the node's other such clients. It has the timeouts of
+/// [`Usage::Node`], and cannot upgrade a connection, as `exec` would.
+pub(crate) fn build_shared(config: &Config) -> kube::Result<Client> {
+    let transport = shared_connection::transport(config)?;
+    let send = tower::service_fn(move |request| {
+        let response = transport.request(request);
+        async { Ok::<_, BoxError>(response.await?.map(|body| body.map_err(BoxError::from))) }
+    });
+    let service = ServiceBuilder::new()
+        .layer_fn(|inner| TimeLimit { inner, request: SILENT_MAX, watch: WATCH_WITHIN })
+        .timeout(ANSWER_WITHIN)
+        .layer(config.base_uri_layer())
+        .option_layer(config.auth_layer()?)
+        .service(send);
+    Ok(ClientBuilder::new(service, config.default_namespace.clone()).build())
+}
+
+/// Ends a request whose reply is not complete in time, and counts the [`Traffic`].
 struct TimeLimit<S> {
     inner: S,
     request: Duration,
@@ -87,6 +124,7 @@ where
 
     fn call(&mut self, request: Request<Sent>) -> Self::Future {
         let is_watch = request.uri().query().unwrap_or_default().split('&').any(|pair| pair == "watch=true");
+        REQUESTS.fetch_add(1, Ordering::Relaxed);
         let begun = Instant::now();
         let limit = if is_watch { self.watch } else { self.request };
         let head_limit = self.request;
@@ -97,7 +135,10 @@ where
             let (head, body) = response.await.map_err(|_| late(head_limit))??.into_parts();
             let frames = stream::try_unfold(body, move |mut body| async move {
                 let frame = timeout_at(begun + limit, body.frame()).await.map_err(|_| late(limit))?;
-                Ok::<_, BoxError>(frame.transpose()?.map(|frame| (frame, body)))
+                let frame = frame.transpose()?;
+                let bytes = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
+                RECEIVED_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
+                Ok::<_, BoxError>(frame.map(|frame| (frame, body)))
             });
             Ok(Response::from_parts(head, StreamBody::new(frames.fuse().boxed())))
         })

@@ -27,6 +27,7 @@ pub use super::certificates::{is_premature, store_first_certificate};
 use super::replaced_cas::ReplacedCas;
 use crate::host::files::{self, Access, FileError};
 use crate::host::join_token::JoinToken;
+use crate::host::kube_client;
 use crate::host::kubeconfig::yaml;
 use crate::host::paths::Paths;
 
@@ -321,6 +322,12 @@ impl ApiAccess {
     /// certificate exists, because a token can expire.
     pub async fn client(&self, server: &str) -> Result<kube::Client, AccessError> {
         client(self.config(server).await?)
+    }
+
+    /// Like [`ApiAccess::client`], but the client shares one connection with the other clients of this node.
+    pub(super) async fn shared_client(&self, server: &str) -> Result<kube::Client, AccessError> {
+        kube_client::build_shared(&self.config(server).await?)
+            .map_err(|error| AccessError::Client(Box::new(error)))
     }
 
     /// Returns a client for the controller at `host:port`. The client verifies the server's certificate against the name that the

@@ -135,7 +135,7 @@ impl Connection {
     }
 
     pub async fn client(&self) -> Result<Client, AccessError> {
-        self.access.client(&self.server).await
+        self.access.shared_client(&self.server).await
     }
 
     /// Gets the worker profile. If the worker is joining again, success proves that its token is valid, so its old certificates

@@ -59,10 +59,6 @@ const LOOK_NOT_READY_EVERY: Duration = Duration::from_secs(10);
 const LOOK_READY_EVERY: Duration = Duration::from_secs(20);
 /// A round that takes longer than this, including its pause, is reported as overdue.
 const ROUND_WITHIN: Duration = Duration::from_secs(180);
-/// How long the checks of a ready node share one client and its connection. A new client then picks up a renewed certificate.
-const CLIENT_KEPT_FOR: Duration = Duration::from_secs(600);
-/// If the shared connection is silent for this long, its controller may be gone, and the check makes a new connection.
-const KEPT_CLIENT_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 const SYSTEM: &str = "/api/v1/namespaces/kube-system";
 const BGP_PORT: u16 = 179;
 /// The largest clock difference that service account tokens tolerate.
@@ -96,8 +92,6 @@ struct Examiner<'a> {
     ranges: Option<Vec<String>>,
     /// The Node object from the current check, and the client that read it.
     found: Option<(Client, Value)>,
-    /// The client of the last check, with the time when it was made.
-    client: Option<(Client, Instant)>,
     dns_peers: Option<DnsPeers>,
     /// The nodes whose CoreDNS pods did not answer at the last check.
     silent: Vec<String>,
@@ -189,7 +183,6 @@ impl<'a> Examiner<'a> {
             started: kubelet.and_then(|kubelet| kubelet.started_at_unix_seconds).unwrap_or(0) as i64,
             ranges: None,
             found: None,
-            client: None,
             dns_peers: None,
             silent: Vec::new(),
             pod_ports: PodPorts::new(),
@@ -204,17 +197,10 @@ impl<'a> Examiner<'a> {
         }
     }
 
-    /// Reads the Node, over the connection of the last check if that still works.
-    async fn read_node(&mut self) -> Result<(Client, Option<Value>), Reason> {
+    async fn read_node(&self) -> Result<(Client, Option<Value>), Reason> {
         let Node { name, connection, .. } = self.node;
         // With `resourceVersion=0`, the API server answers from its cache.
         let path = format!("/api/v1/nodes/{name}?resourceVersion=0");
-        if let Some((client, made)) = self.client.take().filter(|(_, made)| made.elapsed() < CLIENT_KEPT_FOR)
-            && let Ok(Ok(node)) = timeout(KEPT_CLIENT_ANSWERS_WITHIN, self.get(&client, &path)).await
-        {
-            self.client = Some((client.clone(), made));
-            return Ok((client, node));
-        }
         let client = connection.client().await.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
         if !connection.access.has_certificate() && !connection.access.has_joined() {
             // A bootstrap token is not allowed to read a Node, but this request shows whether and why the API is unreachable.
@@ -222,7 +208,6 @@ impl<'a> Examiner<'a> {
             return Err(diagnosis::without_certificate());
         }
         let node = self.get(&client, &path).await?;
-        self.client = Some((client.clone(), Instant::now()));
         Ok((client, node))
     }
 

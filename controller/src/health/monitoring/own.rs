@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
+use prometheus::{CounterVec, GaugeVec, IntCounter, Opts, Registry, TextEncoder};
 use time::OffsetDateTime;
 use tower::BoxError;
+use worker::host::kube_client;
 use worker::host::paths::Paths;
 use worker::status::report::all_problems;
 use worker::supervise::{ComponentStatus, State, StatusBoard};
@@ -58,6 +59,20 @@ pub fn metrics(
     for component in components {
         ready.with_label_values(&[&component.name]).set((component.state == State::Ready).into());
         restarts.with_label_values(&[&component.name]).inc_by(component.restarts.into());
+    }
+
+    let traffic = kube_client::traffic();
+    for (name, help, value) in [
+        ("k0s_api_requests_total", "Requests of k0s to the Kubernetes API.", traffic.requests),
+        (
+            "k0s_api_received_bytes_total",
+            "Bytes that k0s has received from the Kubernetes API.",
+            traffic.received_bytes,
+        ),
+    ] {
+        let counter = IntCounter::new(name, help)?;
+        counter.inc_by(value);
+        registry.register(Box::new(counter))?;
     }
 
     let held =
