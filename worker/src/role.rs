@@ -26,6 +26,7 @@ mod failures;
 pub mod identity;
 pub mod images;
 pub mod iptables;
+mod jitter;
 mod kernel;
 pub mod kubelet;
 pub mod labels;

@@ -12,6 +12,7 @@ use super::assembly::Assembled;
 use super::bootstrap::Join;
 use super::controller_ports::ControllerPorts;
 use super::failures::Failures;
+use super::jitter;
 use super::kubelet::Kubelet;
 use super::machine::Machine;
 use super::runtime::Runtime;
@@ -25,6 +26,8 @@ use crate::supervise::Group;
 
 /// Interval at which the watch of the worker profile is restarted, so that it uses the node's newest certificate.
 const PROFILE_EVERY: Duration = Duration::from_secs(10 * 60);
+/// All workers see a change of the profile at once. Each worker applies it at once, and resumes its watch within this time.
+const WATCH_RESUMED_WITHIN: Duration = Duration::from_secs(5);
 /// Pauses between attempts to listen on a port that was in use.
 const PORTS_AGAIN: Backoff = Backoff::new(Duration::from_secs(2), RETRY_AFTER_MAX);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
@@ -50,6 +53,7 @@ pub(super) async fn follow_profile(
     let reporter = Reporter::new("load balancer");
     let failures = Failures::new("connect to the API to watch the worker profile");
     let mut retry = PORTS_AGAIN;
+    let mut has_changed = false;
     loop {
         let _deadline = Deadline::new("the renewal of the worker profile's watch", 2 * PROFILE_EVERY);
         let is_early = matches!(node.resolved.config.join, Join::Controller { .. })
@@ -67,6 +71,9 @@ pub(super) async fn follow_profile(
                 pause = retry.next_pause();
             }
         }
+        if std::mem::take(&mut has_changed) {
+            jitter::wait(&node.resolved.config.join, WATCH_RESUMED_WITHIN).await;
+        }
         let client = failures.note(connection.client().await);
         // Reconnect soon if there is no client or the node has not joined yet: a client keeps using the token that it was made
         // with, and tokens expire.
@@ -74,7 +81,10 @@ pub(super) async fn follow_profile(
             pause = pause.min(RETRY_AFTER_MAX);
         }
         tokio::select! {
-            Some(new) = async { source.wait_for(client?, |new| *new != profile).await } => profile = new,
+            Some(new) = async { source.wait_for(client?, |new| *new != profile).await } => {
+                profile = new;
+                has_changed = true;
+            }
             () = sleep(pause) => {}
             () = renewed.notified() => {}
         }

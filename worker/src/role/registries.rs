@@ -23,14 +23,15 @@ use super::Config;
 use super::connection::Connection;
 use super::containerd::{self, drop_ins};
 use super::failures::Failures;
+use super::jitter;
 use crate::host::causes::with_causes;
 use crate::host::files::{self, Access};
 use crate::status::problems::{Reporter, Severity};
 
 const SECRET: &str = "k0s-registries";
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
-/// Interval of reconnecting. A client keeps the certificate that it was made with, and would not pick up a renewed certificate.
-const RECONNECT_EVERY: Duration = Duration::from_secs(1800);
+/// Shortest interval of reconnecting. A client keeps the certificate that it was made with, and would not pick up a renewed certificate.
+const RECONNECT_EVERY: Duration = Duration::from_secs(900);
 /// Interval at which a failed write is retried, and at which k0s checks whether containerd uses the files.
 const LOOK_EVERY: Duration = Duration::from_secs(20);
 
@@ -55,8 +56,8 @@ pub(super) async fn follow(config: &Config, connection: &Connection) -> Infallib
                 }
             }
         };
-        let _: Result<Option<()>, _> = timeout(RECONNECT_EVERY, watch).await;
-        sleep(retry.next_pause()).await;
+        let _: Result<Option<()>, _> = timeout(jitter::lengthened(RECONNECT_EVERY), watch).await;
+        sleep(jitter::lengthened(retry.next_pause())).await;
     }
 }
 

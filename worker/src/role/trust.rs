@@ -6,6 +6,7 @@
 //! Invariant: new CAs are accepted only from a server that both the current CAs and the new CAs can verify. A CA
 //! that the cluster has replaced is not accepted again (`replaced_cas`).
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
 use std::pin::pin;
@@ -21,14 +22,14 @@ use rcgen::KeyPair;
 use serde_json::json;
 use time::OffsetDateTime;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tower::BoxError;
 
 use super::bootstrap::Join;
 use super::connection::Connection;
 use super::failures::Failures;
 use super::name_claim::NameClaim;
-use super::{Config, certificates};
+use super::{Config, certificates, jitter};
 use crate::host::causes::with_causes;
 use crate::status::problems::{Reporter, Severity};
 
@@ -36,8 +37,10 @@ const CONFIG_MAP: &str = "k0s-certificates";
 /// Annotation of the Node: the last rotation step that the node has completed.
 const ANNOTATION: &str = "k0s.k0sproject.io/certificates";
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
-/// Interval of reconnecting. A client keeps the certificate that it was made with, and would not pick up a renewed certificate.
-const RECONNECT_EVERY: Duration = Duration::from_secs(1800);
+/// Shortest interval of reconnecting. A client keeps the certificate that it was made with, and would not pick up a renewed certificate.
+const RECONNECT_EVERY: Duration = Duration::from_secs(900);
+/// A CA that changes without a rotation makes every worker restart its kubelet. The restarts are spread over this time.
+const NEW_CA_TAKEN_WITHIN: Duration = Duration::from_secs(30);
 const STEP_WITHIN: Duration = Duration::from_secs(300);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const CLOCK_EVERY: Duration = Duration::from_secs(10);
@@ -67,79 +70,100 @@ struct Wanted {
     needs_new_keys: bool,
 }
 
+/// The state that lasts from one watch of the ConfigMap to the next.
+struct Follower {
+    problem: Reporter,
+    failures: Failures,
+    retry: Backoff,
+    applied: Option<Wanted>,
+    /// The CAs that the kubelet was started with.
+    cas_of_kubelet: Vec<u8>,
+}
+
+impl Wanted {
+    fn of(mut data: BTreeMap<String, String>, name: &str) -> Wanted {
+        let mut field = |key: &str| data.remove(key).unwrap_or_default();
+        Wanted {
+            cas: field("ca.crt"),
+            step: field("step"),
+            has_turn: field("nodes").split(',').any(|node| node == name),
+            needs_new_keys: field("newKeys") == "true",
+        }
+    }
+}
+
 impl Trust<'_> {
     pub async fn follow(&self) -> Infallible {
         futures::future::join(self.follow_cluster(), self.report_end()).await.0
     }
 
     async fn follow_cluster(&self) -> Infallible {
-        let problem = Reporter::new("certificates of this node");
-        let mut retry = RETRY;
-        let failures = Failures::new("watch the cluster's CAs");
-        let mut followed = None;
-        let mut of_kubelet = self.connection.access.ca_certificate();
+        let mut follower = Follower {
+            problem: Reporter::new("certificates of this node"),
+            failures: Failures::new("watch the cluster's CAs"),
+            retry: RETRY,
+            applied: None,
+            cas_of_kubelet: self.connection.access.ca_certificate(),
+        };
         loop {
+            self.watch(&mut follower).await;
+            sleep(jitter::lengthened(follower.retry.next_pause())).await;
+        }
+    }
+
+    /// Applies each change of the ConfigMap. Returns after a failure, and when the node may have new credentials. Other changes
+    /// leave the watch open, so that they cause no request from the nodes that they do not concern.
+    async fn watch(&self, follower: &mut Follower) -> Option<()> {
+        let client = follower.failures.note(self.connection.client().await)?;
+        let mut maps = pin!(watch_object(Api::<ConfigMap>::namespaced(client, "kube-system"), CONFIG_MAP));
+        let end = Instant::now() + jitter::lengthened(RECONNECT_EVERY);
+        loop {
+            let map = follower.failures.note(timeout_at(end, maps.next()).await.ok()??)?;
             // Controllers of `+k0s.100` do not create the ConfigMap.
-            if let Ok(Some(wanted)) =
-                timeout(RECONNECT_EVERY, self.next(followed.as_ref(), &mut retry, &failures)).await
-            {
-                // Apply the first state that is read, even if it is not this node's turn in the rotation. A node that was off may need the
-                // new CAs to become ready, and gets its turn only when it is ready.
-                let is_due = wanted.step.is_empty() || wanted.has_turn || followed.is_none();
-                let taken = if is_due {
-                    timeout(STEP_WITHIN, self.take(&wanted, &mut of_kubelet)).await
-                } else {
-                    Ok(Ok(()))
-                };
-                match taken.unwrap_or_else(|_| {
-                    Err("the cluster has not issued the new certificates: see `k0s kubectl get csr`".into())
-                }) {
-                    Ok(()) => {
-                        problem.resolve();
-                        followed = Some(wanted);
-                    }
-                    Err(error) => {
-                        problem.report(
-                            Severity::Warning,
-                            format!(
-                                "cannot apply the cluster's change of CAs or certificates: {}",
-                                with_causes(&*error)
-                            ),
-                            "",
-                        );
-                        sleep(CLOCK_EVERY).await;
-                    }
-                }
-            }
-            sleep(retry.next_pause()).await;
-        }
-    }
-
-    /// Waits until the ConfigMap differs from `known`. `None` after any failure.
-    async fn next(&self, known: Option<&Wanted>, retry: &mut Backoff, failures: &Failures) -> Option<Wanted> {
-        let client = self.connection.client().await.map_err(|error| failures.log(error)).ok()?;
-        let maps = Api::<ConfigMap>::namespaced(client, "kube-system");
-        let mut maps = pin!(watch_object(maps, CONFIG_MAP));
-        loop {
-            let Some(mut data) = failures.note(maps.next().await?)?.and_then(|map| map.data) else {
+            let Some(data) = map.and_then(|map| map.data) else { continue };
+            follower.retry.reset();
+            let wanted = Wanted::of(data, self.name);
+            if follower.applied.as_ref() == Some(&wanted) {
                 continue;
-            };
-            retry.reset();
-            let mut field = |name: &str| data.remove(name).unwrap_or_default();
-            let has_turn = field("nodes").split(',').any(|node| node == self.name);
-            let wanted = Wanted {
-                cas: field("ca.crt"),
-                step: field("step"),
-                has_turn,
-                needs_new_keys: field("newKeys") == "true",
-            };
-            if Some(&wanted) != known {
-                return Some(wanted);
+            }
+            let cas = self.connection.access.ca_certificate();
+            if let Err(error) = self.apply(&wanted, follower).await {
+                let message = format!(
+                    "cannot apply the cluster's change of CAs or certificates: {}",
+                    with_causes(&*error)
+                );
+                follower.problem.report(Severity::Warning, message, "");
+                sleep(CLOCK_EVERY).await;
+                return None;
+            }
+            follower.problem.resolve();
+            let has_new_credentials = wanted.has_turn || cas != self.connection.access.ca_certificate();
+            follower.applied = Some(wanted);
+            if has_new_credentials {
+                return None;
             }
         }
     }
 
-    /// Applies `wanted` to this node. `of_kubelet` has the CAs that the kubelet was started with.
+    /// Applies `wanted` unless the node must wait for its turn.
+    async fn apply(&self, wanted: &Wanted, follower: &mut Follower) -> Result<(), BoxError> {
+        match &follower.applied {
+            // Apply the first state that is read, even if it is not this node's turn in the rotation. A node that was off may need
+            // the new CAs to become ready, and gets its turn only when it is ready.
+            None => {}
+            Some(_) if wanted.has_turn => {}
+            Some(_) if !wanted.step.is_empty() => return Ok(()),
+            Some(applied) if applied.cas != wanted.cas => {
+                jitter::wait(&self.config.join, NEW_CA_TAKEN_WITHIN).await
+            }
+            Some(_) => {}
+        }
+        timeout(STEP_WITHIN, self.take(wanted, &mut follower.cas_of_kubelet)).await.unwrap_or_else(|_| {
+            Err("the cluster has not issued the new certificates: see `k0s kubectl get csr`".into())
+        })
+    }
+
+    /// Stores the CAs of `wanted`, and completes the rotation's step if it is this node's turn.
     async fn take(&self, wanted: &Wanted, of_kubelet: &mut Vec<u8>) -> Result<(), BoxError> {
         let Connection { access, server, .. } = self.connection;
         let kubelet_dir = &self.config.kubelet.root_dir;
