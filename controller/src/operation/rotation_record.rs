@@ -88,7 +88,8 @@ pub struct Replaced {
     pub name: String,
     pub node: String,
     pub workload: String,
-    /// The workload's pods that were ready before the replacement, including this pod if it was ready.
+    /// The workload's pods that were ready before the replacement, including this pod if it was ready. For a DaemonSet, only
+    /// the pods on the same node are listed.
     pub ready: BTreeSet<String>,
 }
 

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::workloads::{Node, Workloads};
+use super::workloads::{Node, Pod, Workloads};
 use crate::cluster::leases::PREFIX;
 use crate::operation::record::Version;
 use crate::operation::rotation_record::{Phase, Replaced, RotationRecord};
@@ -17,8 +17,10 @@ use crate::pki::succession::covers;
 
 /// A controller loses its turn after this many seconds without a lease or another sign of life.
 const CONTROLLER_SILENT_MAX: i64 = 60;
-/// Seconds after which the next node gets its turn, even if the previous node has not finished.
+/// Seconds after which the next nodes get their turn, even if a previous node has not finished.
 const NODE_WITHIN: i64 = 120;
+/// The nodes take their turns in at most this many groups, so a cluster up to this size restarts one kubelet at a time.
+const GROUPS_MAX: usize = 50;
 const WAITS_FOR_MANAGER: &str = "waiting for kube-controller-manager to give pods the new CA";
 
 #[derive(Default)]
@@ -170,32 +172,46 @@ fn pod_in_turn(record: &mut RotationRecord, facts: &Facts) -> Option<Replaced> {
         };
         pods.iter().any(|pod| pod.name == old.name)
             || old.ready.contains(&old.name)
-                && !pods.iter().any(|pod| pod.is_ready && !old.ready.contains(&pod.name))
+                && ready_near(&old.node, pods).all(|name| old.ready.contains(name))
     };
     let next = facts.workloads.iter().find_map(|(workload, pods)| {
         let old = pods.iter().find(|pod| pod.created < record.issued_at && is_alive(&pod.node))?;
-        let ready = pods.iter().filter(|pod| pod.is_ready).map(|pod| pod.name.clone()).collect();
+        let ready = ready_near(&old.node, pods).cloned().collect();
         Some(Replaced { name: old.name.clone(), node: old.node.clone(), workload: workload.clone(), ready })
     });
     record.pod = record.pod.take().filter(is_in_flight).or(next);
     record.pod.clone()
 }
 
+/// The ready pods of a workload that can be, or can stand in for, the workload's pod on this node. A DaemonSet has a pod on every
+/// node, and listing all of them would make the record grow with the cluster.
+fn ready_near<'a>(node: &'a str, pods: &'a [Pod]) -> impl Iterator<Item = &'a String> {
+    pods.iter().filter(move |pod| pod.is_ready && (pod.can_move || pod.node == node)).map(|pod| &pod.name)
+}
+
+/// Gives the next group of nodes their turn when the last group has finished. Returns a node for which the rotation waits.
 fn node_in_turn(record: &mut RotationRecord, step: &String, facts: &Facts) -> Option<String> {
-    let lags = |node: &Node| node.is_alive && node.can_follow && node.step.as_ref() != Some(step);
-    record.nodes.retain(|name, _| facts.nodes.get(name).is_some_and(lags));
-    if let Some((name, _)) = record.nodes.iter().find(|(_, since)| facts.now - **since < NODE_WITHIN) {
+    let lags = |name: &String| {
+        facts
+            .nodes
+            .get(name)
+            .is_some_and(|node| node.is_alive && node.can_follow && node.step.as_ref() != Some(step))
+    };
+    // Nodes that have finished stay listed until their group ends, because every node receives each change of the list.
+    if let Some((name, _)) =
+        record.nodes.iter().find(|(name, since)| lags(name) && facts.now - **since < NODE_WITHIN)
+    {
         return Some(name.clone());
     }
-    let (name, _) =
-        facts.nodes.iter().find(|(name, node)| lags(node) && !record.nodes.contains_key(*name))?;
-    record.nodes.insert(name.clone(), facts.now);
-    Some(name.clone())
+    record.nodes.retain(|name, _| lags(name));
+    let waiting = facts.nodes.keys().filter(|name| lags(name) && !record.nodes.contains_key(*name));
+    let group = Vec::from_iter(waiting.take(facts.nodes.len().div_ceil(GROUPS_MAX)));
+    record.nodes.extend(group.iter().map(|name| ((*name).clone(), facts.now)));
+    group.first().copied().cloned()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::workloads::Pod;
     use super::*;
     use crate::pki::succession::Key;
 
@@ -214,6 +230,7 @@ mod tests {
                 node: node.into(),
                 created: 1,
                 is_ready: true,
+                can_move: false,
             });
             facts.workloads.insert("p".into(), pods.into());
         }
@@ -282,6 +299,27 @@ mod tests {
             assert_eq!(run(&mut facts, ""), expected);
         }
         assert_eq!(facts.published["ca.crt"], renewed);
+    }
+
+    #[test]
+    fn a_large_cluster_renews_its_nodes_in_fifty_groups() {
+        let mut facts = cluster(&[], Phase::Issue);
+        let node = facts.nodes["m"].clone();
+        facts.nodes = (0..5000).map(|number| (format!("n{number:04}"), node.clone())).collect();
+        let groups = Vec::from_iter((0..50).map(|group| format!("n{group:02}00")));
+        assert_eq!(run(&mut facts, "n0107"), "a b Renew n0000 n0100 n0107");
+        facts.now += NODE_WITHIN;
+        assert_eq!(run(&mut facts, ""), format!("{} Done", groups[2..].join(" ")));
+    }
+
+    #[test]
+    fn the_record_names_only_the_pods_that_can_replace_a_pod() {
+        for (can_move, expected) in [(false, &["pm"][..]), (true, &["pm", "pn"])] {
+            let mut facts = cluster(&[Key::Cluster], Phase::Issue);
+            facts.workloads.values_mut().flatten().for_each(|pod| pod.can_move = can_move);
+            assert_eq!(run(&mut facts, "pm"), "a b Renew pm");
+            assert_eq!(Vec::from_iter(facts.record.pod.unwrap().ready), expected);
+        }
     }
 
     #[test]

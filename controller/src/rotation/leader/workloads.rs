@@ -32,6 +32,8 @@ pub struct Pod {
     pub node: String,
     pub created: i64,
     pub is_ready: bool,
+    /// False for a pod of a DaemonSet, whose replacement runs on the same node.
+    pub can_move: bool,
 }
 
 /// The pods that are not being deleted, by the name of their DaemonSet or Deployment.
@@ -113,5 +115,8 @@ fn owned(pod: core::Pod) -> Option<(String, Pod)> {
     let is_ready = conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True");
     let node = pod.spec.as_ref()?.node_name.clone()?;
     let created = pod.creation_timestamp()?.0.as_second();
-    Some((workload.to_owned(), Pod { name: pod.name_any(), node, created, is_ready }))
+    Some((
+        workload.to_owned(),
+        Pod { name: pod.name_any(), node, created, is_ready, can_move: owner.kind != "DaemonSet" },
+    ))
 }
