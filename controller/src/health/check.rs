@@ -22,6 +22,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join3};
+use k8s_openapi::api::core::v1::Node;
+use kube::ResourceExt;
+use kube::api::{ListParams, PartialObjectMeta};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 use worker::host::paths::Paths;
@@ -96,7 +99,7 @@ pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Su
 /// Returns the names of the cluster's nodes, or `None` if the API does not answer.
 pub async fn node_names(options: &Options) -> Option<Vec<String>> {
     let api = Api::new(options, &options.config.spec.api.local_url());
-    api.list_with(nodes::NODES, |node| name(&node).to_owned()).await.ok()
+    api.all::<PartialObjectMeta<Node>>().list(ListParams::default(), |node| node.name_any()).await.ok()
 }
 
 impl Options {
@@ -110,7 +113,10 @@ impl Check<'_> {
         let (own, nodes, written) = join3(self.own_status(), self.nodes(), self.write_and_watch()).await;
         let written = written.and(nodes.as_ref().map(drop).map_err(Fault::clone));
         self.outcomes.add(Probe::Write, "", written.clone());
-        let Ok(nodes) = nodes else { return state::of_own_machine(self, own, &self.outcomes) };
+        let Ok(nodes) = nodes else {
+            self.outcomes.skip_rest(&Probe::OF_PODS, "the nodes could not be read");
+            return state::of_own_machine(self, own, &self.outcomes);
+        };
         if nodes.is_empty() && self.options.nodes.is_empty() && own.is_ok_and(|own| own.workloads) {
             let fault = Fault::new(
                 "this controller should run pods, but the cluster has no node yet",

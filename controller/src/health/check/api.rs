@@ -1,31 +1,46 @@
 //! A check's requests to one API server. Each request is limited to a share of the check's time, and its error is a [`Fault`].
+//!
+//! Paging and the repetition of requests to a busy server come from `reconcile::api`.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
-use hyper::{Method, Request};
-use kube::Client;
-use serde_json::{Value, json};
+use k8s_openapi::{ClusterResourceScope, NamespaceResourceScope};
+use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::{Client, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use worker::host::causes::with_causes;
 
 use super::{Fault, Options, REQUEST_WITHIN};
 use crate::kubernetes::api_client;
-use crate::kubernetes::reconcile::api::{BUSY_PAUSE, BUSY_RETRIES_MAX, is_busy, optional, path_segment};
+use crate::kubernetes::reconcile::api::{self, optional, path_segment, patiently};
 
-pub const SYSTEM: &str = "/api/v1/namespaces/kube-system";
+const SYSTEM: &str = "kube-system";
 pub const WEBHOOKS: &str = "repair the webhook's pods, or delete its configuration: see `k0s kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations`";
 /// Limit of concurrent requests. Further requests wait, and their time limit starts only when they are sent.
 const IN_FLIGHT_MAX: usize = 64;
-/// The page size for listing all objects, and the page size for a search, which usually ends at the first objects.
-const PAGE: usize = 200;
-const PAGE_OF_SEARCH: usize = 5;
+/// The size of the first page of a search, which usually ends at the first objects.
+const PAGE_OF_SEARCH: u32 = 5;
 
 pub struct Api {
     client: Result<Client, Fault>,
     within: Duration,
     room: Semaphore,
 }
+
+/// The requests for one kind of object.
+pub struct Kind<'a, K> {
+    server: &'a Api,
+    objects: Result<kube::Api<K>, Fault>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("no answer within {0:?}")]
+struct NoAnswer(Duration);
 
 impl Api {
     pub fn new(options: &Options, url: &str) -> Api {
@@ -34,122 +49,95 @@ impl Api {
         Api { client, within: options.part(REQUEST_WITHIN), room: Semaphore::new(IN_FLIGHT_MAX) }
     }
 
+    pub fn all<K: Resource<Scope = ClusterResourceScope, DynamicType = ()>>(&self) -> Kind<'_, K> {
+        self.kind(kube::Api::all)
+    }
+
+    pub fn within<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
+        &self,
+        namespace: &str,
+    ) -> Kind<'_, K> {
+        self.kind(|client| kube::Api::namespaced(client, namespace))
+    }
+
+    /// The objects in `kube-system`.
+    pub fn system<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(&self) -> Kind<'_, K> {
+        self.within(SYSTEM)
+    }
+
+    pub fn kind<K>(&self, objects: impl FnOnce(Client) -> kube::Api<K>) -> Kind<'_, K> {
+        Kind { server: self, objects: self.client.clone().map(objects) }
+    }
+
+    /// Runs `work` once, within the time limit of one request.
     pub async fn with<T>(&self, work: impl AsyncFnOnce(Client) -> kube::Result<T>) -> Result<T, Fault> {
+        self.limited(work(self.client.clone()?)).await.map_err(fault)
+    }
+
+    async fn limited<T>(&self, request: impl Future<Output = kube::Result<T>>) -> kube::Result<T> {
         let _room = self.room.acquire().await;
-        match timeout(self.within, work(self.client.clone()?)).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(kube::Error::Api(status))) => Err(fault(status.message)),
-            Ok(Err(error)) => Err(fault(with_causes(&error))),
-            Err(_) => Err(fault(format!("no answer within {:?}", self.within))),
-        }
+        let late = |_| Err(kube::Error::Service(NoAnswer(self.within).into()));
+        timeout(self.within, request).await.unwrap_or_else(late)
+    }
+}
+
+impl<K: Clone + Debug + DeserializeOwned + Serialize> Kind<'_, K> {
+    /// Sends a request, and repeats it while the API server is busy. Each attempt has its own time limit.
+    pub async fn call<T, F>(&self, request: impl Fn(kube::Api<K>) -> F) -> Result<T, Fault>
+    where
+        F: Future<Output = kube::Result<T>>,
+    {
+        let objects = self.objects.clone()?;
+        patiently(|| self.server.limited(request(objects.clone()))).await.map_err(fault)
     }
 
-    /// Like `with`, but repeats the request while the API server is busy. Each attempt has its own time limit.
-    async fn patiently<T>(&self, work: impl AsyncFn(Client) -> kube::Result<T>) -> Result<T, Fault> {
-        for _ in 0..BUSY_RETRIES_MAX {
-            let attempt = async |client| match work(client).await {
-                Err(error) if is_busy(&error) => Ok(None),
-                answer => answer.map(Some),
-            };
-            if let Some(answer) = self.with(attempt).await? {
-                return Ok(answer);
-            }
-            sleep(BUSY_PAUSE).await;
-        }
-        self.with(work).await
-    }
-
-    pub async fn text(&self, path: &str) -> Result<String, Fault> {
-        self.patiently(async |client| client.request_text(request(Method::GET, path, &Value::Null)?).await)
-            .await
-    }
-
-    /// Returns the object, or JSON null if it does not exist.
-    pub async fn get(&self, path: &str) -> Result<Value, Fault> {
-        self.if_exists(Method::GET, path, &Value::Null).await
-    }
-
-    pub async fn list(&self, path: &str) -> Result<Vec<Value>, Fault> {
-        self.list_with(path, |object| object).await
+    pub async fn get(&self, name: &str) -> Result<Option<K>, Fault> {
+        let name = &path_segment(name);
+        self.call(|objects| async move { optional(objects.get(name).await) }).await
     }
 
     /// Lists page by page, and keeps only what `extract` returns.
-    pub async fn list_with<T>(&self, path: &str, extract: impl Fn(Value) -> T) -> Result<Vec<T>, Fault> {
-        let mut all = Vec::new();
-        let mut next = Some(String::new());
-        while let Some(token) = next {
-            let objects;
-            (objects, next) = self.page(path, PAGE, &token).await?;
-            all.extend(objects.into_iter().map(&extract));
-        }
-        Ok(all)
+    pub async fn list<T>(&self, selection: ListParams, extract: impl Fn(K) -> T) -> Result<Vec<T>, Fault> {
+        let objects = &self.objects.clone()?;
+        let request = |page| self.server.limited(async move { objects.list(&page).await });
+        api::list_through(request, selection, extract).await.map_err(fault)
     }
 
-    /// Returns the first object at `path` for which `is_wanted` returns true.
-    pub async fn find(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<Option<Value>, Fault> {
-        let mut next = Some(String::new());
-        while let Some(token) = next {
-            let objects;
-            (objects, next) =
-                self.page(path, if token.is_empty() { PAGE_OF_SEARCH } else { PAGE }, &token).await?;
-            if let Some(found) = objects.into_iter().find(&is_wanted) {
-                return Ok(Some(found));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns the objects of one page without their managed fields, and the token of the next page.
-    async fn page(
+    /// Returns the first result of `choose`, and reads no further.
+    pub async fn find<T>(
         &self,
-        path: &str,
-        limit: usize,
-        token: &str,
-    ) -> Result<(Vec<Value>, Option<String>), Fault> {
-        let separator = if path.contains('?') { '&' } else { '?' };
-        let mut page =
-            self.get(&format!("{path}{separator}limit={limit}&continue={}", path_segment(token))).await?;
-        let next = page["metadata"]["continue"].as_str().filter(|token| !token.is_empty()).map(str::to_owned);
-        let mut objects = page["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
-        for metadata in objects.iter_mut().filter_map(|object| object.get_mut("metadata")?.as_object_mut()) {
-            metadata.remove("managedFields");
-        }
-        Ok((objects, next))
+        selection: ListParams,
+        choose: impl Fn(K) -> Option<T>,
+    ) -> Result<Option<T>, Fault> {
+        let objects = &self.objects.clone()?;
+        let request = |page| self.server.limited(async move { objects.list(&page).await });
+        api::search(request, selection.limit(PAGE_OF_SEARCH), choose).await.map_err(fault)
     }
 
-    pub async fn create(&self, path: &str, object: &Value) -> Result<Value, Fault> {
-        self.patiently(async |client| client.request(request(Method::POST, path, object)?).await).await
+    pub async fn create(&self, object: &Value) -> Result<K, Fault> {
+        let object = &K::deserialize(object).map_err(|error| fault(kube::Error::SerdeError(error)))?;
+        self.call(|objects| async move { objects.create(&PostParams::default(), object).await }).await
     }
 
-    pub async fn delete(&self, path: &str, grace_seconds: u32) -> Result<(), Fault> {
-        self.if_exists(
-            Method::DELETE,
-            path,
-            &json!({"gracePeriodSeconds": grace_seconds, "propagationPolicy": "Background"}),
-        )
-        .await
-        .map(drop)
-    }
-
-    async fn if_exists(&self, method: Method, path: &str, body: &Value) -> Result<Value, Fault> {
-        self.patiently(async |client| {
-            Ok(optional(client.request(request(method.clone(), path, body)?).await)?.unwrap_or_default())
-        })
-        .await
+    /// Deletes the object at once, if it exists.
+    pub async fn delete(&self, name: &str) -> Result<(), Fault> {
+        let how = &DeleteParams::background().grace_period(0);
+        self.call(|objects| async move { optional(objects.delete(name, how).await).map(drop) }).await
     }
 }
 
-pub fn request(method: Method, path: &str, body: &Value) -> kube::Result<Request<Vec<u8>>> {
-    let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
-    Request::builder()
-        .method(method)
-        .uri(path)
-        .header("content-type", "application/json")
-        .body(body)
-        .map_err(kube::Error::HttpError)
+/// Converts an object to JSON, which `diagnosis` and `Report` take. Its managed fields are large, and are left out.
+pub fn document<K: Resource + Serialize>(mut object: K) -> Value {
+    object.meta_mut().managed_fields = None;
+    serde_json::json!(object)
 }
 
-fn fault(cause: String) -> Fault {
+fn fault(error: kube::Error) -> Fault {
+    let cause = match error {
+        kube::Error::Api(status) => status.message,
+        kube::Error::Service(error) if error.is::<NoAnswer>() => error.to_string(),
+        error => with_causes(&error),
+    };
     let known = [
         ("failed calling webhook", WEBHOOKS),
         (
@@ -177,4 +165,47 @@ fn fault(cause: String) -> Fault {
         remedy
             .map_or("see `k0s status` and `k0s logs kube-apiserver` on the controller", |(_, remedy)| remedy),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::Node;
+    use kube::ResourceExt;
+    use serde_json::json;
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+    use worker::host::kube_client::{self, Usage};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_list_continues_at_its_page_after_the_server_was_busy() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let config = kube::Config::new(format!("http://{}", listener.local_addr().unwrap()).parse().unwrap());
+        let client = kube_client::build(config, Usage::Controller).unwrap();
+        let api = Api { client: Ok(client), within: Duration::from_secs(60), room: Semaphore::new(1) };
+        let page =
+            |name, next| json!({"metadata": {"continue": next}, "items": [{"metadata": {"name": name}}]});
+        let busy = json!({"kind": "Status", "code": 429, "message": "too many requests"});
+        let server = async {
+            let mut continued = Vec::new();
+            for (status, body) in [(200, page("a", "next")), (429, busy), (200, page("b", ""))] {
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                let mut head = String::new();
+                while !head.ends_with("\r\n\r\n") {
+                    stream.read_line(&mut head).await.unwrap();
+                }
+                continued.push(head.contains("continue=next"));
+                stream.write_all(format!("HTTP/1.0 {status} -\r\n\r\n{body}").as_bytes()).await.unwrap();
+            }
+            continued
+        };
+        let nodes = api.all::<Node>();
+        let list = async {
+            nodes.list(ListParams::default(), |node| node.name_any()).await.map_err(|fault| fault.cause)
+        };
+        let (names, continued) = tokio::try_join!(list, async { Ok(server.await) }).unwrap();
+        assert_eq!(names, ["a", "b"]);
+        assert_eq!(continued, [false, true, true]);
+    }
 }

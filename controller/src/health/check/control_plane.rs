@@ -5,17 +5,18 @@ use std::pin::pin;
 
 use futures::TryStreamExt;
 use futures::future::{join, join_all};
-use hyper::Method;
 use jiff::Timestamp;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{AttachParams, WatchEvent};
+use kube::api::{AttachParams, ListParams, LogParams, PostParams, WatchEvent, WatchParams};
+use kube::client::Body;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use worker::role::readiness::diagnosis::{CHECK_LABEL, seconds, text};
 use worker::status::Status;
 
-use super::api::{Api, SYSTEM, request};
-use super::objects::JOBS;
+use super::api::{Api, Kind, document};
 use super::pods::{self, Server};
 use super::{Check, Fault, clocks, in_pod, name};
 use crate::config::join_host_port;
@@ -24,7 +25,6 @@ use crate::kubernetes::controller_list::{self, ADDRESS, LABELS, NODE};
 use crate::machine::service;
 use crate::operation::probe::Probe;
 
-pub const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 /// A controller that has not renewed its lease for this long may have been replaced, so its failure is only a warning.
 const GONE_AFTER_SECONDS: i64 = 3600;
 
@@ -52,15 +52,13 @@ pub fn listed(lease: &Value) -> Option<controller_list::Controller> {
 impl Check<'_> {
     /// Creates the check's Job, and verifies that a watch receives the event for it.
     pub(super) async fn write_and_watch(&self) -> Result<(), Fault> {
-        let path = format!("{JOBS}?watch=true&fieldSelector=metadata.name%3D{}", self.objects.name);
-        let events = self
-            .api
-            .with(async |client| {
-                client.request_events::<Value>(request(Method::GET, &path, &Value::Null)?).await
-            })
-            .await?;
-        let job = self.api.create(JOBS, &self.objects.job(self.pod_spec(&Value::Null))).await?;
-        self.objects.owner.get_or_init(|| job["metadata"]["uid"].clone());
+        let jobs = self.api.system::<Job>();
+        let own = &WatchParams::default()
+            .fields(&format!("metadata.name={}", self.objects.name))
+            .disable_bookmarks();
+        let events = jobs.call(|jobs| async move { jobs.watch(own, "").await }).await?;
+        let job = jobs.create(&self.objects.job(self.pod_spec(&Value::Null))).await?;
+        self.objects.owner.get_or_init(|| job.metadata.uid.unwrap_or_default());
         match self.api.with(async |_| pin!(events).try_next().await).await {
             Ok(Some(WatchEvent::Added(_))) => Ok(()),
             _ => Err(Fault::new(
@@ -74,9 +72,10 @@ impl Check<'_> {
     /// not a fault.
     pub(super) async fn admit(&self) {
         let pod = json!({"metadata": {"name": self.objects.name, "labels": {CHECK_LABEL: self.objects.name}}, "spec": self.pod_spec(&Value::Null)});
-        let path = "/api/v1/namespaces/default/pods?dryRun=All";
+        let dry_run = PostParams { dry_run: true, ..PostParams::default() };
         let admitted = self.api.with(async |client| {
-            match client.request::<Value>(request(Method::POST, path, &pod)?).await {
+            let pod: Pod = serde_json::from_value(pod).map_err(kube::Error::SerdeError)?;
+            match kube::Api::namespaced(client, "default").create(&dry_run, &pod).await {
                 Err(kube::Error::Api(status)) if status.code < 500 || status.message.contains("denied") => {
                     Ok(())
                 }
@@ -92,17 +91,21 @@ impl Check<'_> {
         self.outcomes.add(Probe::Admission, "", admitted.await.map_err(fault));
     }
 
+    /// The leases of the controllers and the witnesses.
+    pub(super) fn leases(&self) -> Kind<'_, Lease> {
+        self.api.within("kube-node-lease")
+    }
+
     /// Probes this controller and every other controller that has not released its lease. Returns the controllers that are ready.
     pub(super) async fn controllers(&self) -> Vec<Controller> {
         let own = &self.options.config.spec.api;
-        let mut leases = self
-            .api
-            .list(&format!("{LEASES}?labelSelector={}", LABELS.replace('=', "%3D")))
-            .await
-            .unwrap_or_else(|fault| {
-                self.outcomes.add(Probe::Api, "", Err(fault));
-                Vec::new()
-            });
+        let mut leases =
+            self.leases().list(ListParams::default().labels(LABELS), document).await.unwrap_or_else(
+                |fault| {
+                    self.outcomes.add(Probe::Api, "", Err(fault));
+                    Vec::new()
+                },
+            );
         leases.retain(|lease| listed(lease).is_some());
         // If two leases have the same address, the one that was renewed last wins.
         leases.sort_by_key(|lease| seconds(&lease["spec"]["renewTime"]));
@@ -184,10 +187,9 @@ impl Check<'_> {
 pub async fn time_of(api: &Api) -> Result<Option<i64>, Fault> {
     let (head, body) = api
         .with(async |client| {
-            let (head, body) = client
-                .send(request(Method::GET, "/readyz", &Value::Null)?.map(Into::into))
-                .await?
-                .into_parts();
+            let request =
+                hyper::Request::get("/readyz").body(Body::empty()).expect("the request is constant");
+            let (head, body) = client.send(request).await?.into_parts();
             Ok((head, body.collect_bytes().await?))
         })
         .await?;
@@ -205,7 +207,9 @@ pub async fn time_of(api: &Api) -> Result<Option<i64>, Fault> {
 }
 
 async fn read_log(api: &Api, server: &Server) -> Result<(), Fault> {
-    let log = api.text(&format!("{SYSTEM}/pods/{}/log?limitBytes=1024", name(&server.pod))).await?;
+    let beginning = &LogParams { limit_bytes: Some(1024), ..LogParams::default() };
+    let log =
+        api.system::<Pod>().call(|pods| async move { pods.logs(name(&server.pod), beginning).await }).await?;
     (server.program.is_none() || log.contains(in_pod::GREETING))
         .then_some(())
         .ok_or(Fault::new(format!("the test pod's log has unexpected content: {log:?}"), ""))

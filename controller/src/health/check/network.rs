@@ -2,12 +2,15 @@
 
 pub(super) mod shared_addresses;
 
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::api::{ListParams, PartialObjectMeta};
 use serde_json::{Value, json};
 use worker::role::readiness::diagnosis::{BETWEEN_NODES, items, text};
 
-use super::api::SYSTEM;
 use super::in_pod::names;
-use super::objects::POLICIES;
 use super::pods::{self, Server};
 use super::{CLIENTS_BY, Check, Fault, REPEATED_FOR, in_pod, name};
 use crate::config::{Provider, join_host_port};
@@ -145,12 +148,14 @@ impl Check<'_> {
 
     /// Creates the check's service, and returns its addresses and the API's service as targets.
     async fn services(&self) -> Result<Vec<Target>, Fault> {
-        if !self.api.list(POLICIES).await?.is_empty() {
-            self.api.create(POLICIES, &self.objects.policy()).await?;
+        let policies = self.api.system::<NetworkPolicy>();
+        if policies.find(ListParams::default(), |_| Some(())).await?.is_some() {
+            policies.create(&self.objects.policy()).await?;
         }
-        let own = self.api.create(&format!("{SYSTEM}/services"), &self.objects.service()).await?;
-        let of_api = self.api.get("/api/v1/namespaces/default/services/kubernetes").await?;
-        let of_api = join_host_port(text(&of_api["spec"]["clusterIP"]), 443);
+        let own = self.api.system::<Service>().create(&self.objects.service()).await?;
+        let of_api = self.api.within::<Service>("default").get("kubernetes").await?;
+        let of_api =
+            join_host_port(of_api.and_then(|service| service.spec?.cluster_ip).unwrap_or_default(), 443);
         let remedy = "the controllers' firewalls must allow nodes and pods to reach the API's port, and the node must masquerade its pods";
         let of_api = target(
             Probe::Service,
@@ -158,8 +163,8 @@ impl Check<'_> {
             format!("a pod cannot reach the API's service {of_api}"),
             remedy,
         );
-        let addresses =
-            items(&own["spec"]["clusterIPs"]).map(|address| join_host_port(text(address), in_pod::PORT));
+        let addresses = own.spec.and_then(|spec| spec.cluster_ips).into_iter().flatten();
+        let addresses = addresses.map(|address| join_host_port(address, in_pod::PORT));
         Ok(addresses
             .map(|address| {
                 target(
@@ -176,9 +181,8 @@ impl Check<'_> {
     /// Returns the DNS targets: the DNS service, and also each CoreDNS pod. An unreachable pod fails only some of the queries to
     /// the service, so a probe of the service alone could miss it.
     async fn name_servers(&self) -> Result<Vec<Target>, Fault> {
-        let exists = async |path: &str| Ok::<_, Fault>(!self.api.get(path).await?.is_null());
-        if !exists(&format!("{SYSTEM}/services/kube-dns")).await?
-            && !exists("/apis/apps/v1/namespaces/kube-system/deployments/coredns").await?
+        if self.api.system::<Service>().get("kube-dns").await?.is_none()
+            && self.api.system::<PartialObjectMeta<Deployment>>().get("coredns").await?.is_none()
         {
             self.outcomes.skip(Probe::Dns, "", "the cluster has no CoreDNS");
             return Ok(Vec::new());
@@ -189,12 +193,13 @@ impl Check<'_> {
             self.objects.name, self.options.config.spec.network.cluster_domain
         );
         let endpoints = self.endpoints("kube-dns").await?;
-        let of_pod = |endpoint: &Value| {
+        let of_pod = |endpoint: &Endpoint| {
             let cause = format!(
                 "the pod of CoreDNS on {} does not resolve a new service",
-                text(&endpoint["nodeName"])
+                endpoint.node_name.as_deref().unwrap_or_default()
             );
-            target(Probe::Dns, format!("dns={question}@{}", text(&endpoint["addresses"][0])), cause, CORE_DNS)
+            let address = endpoint.addresses.first().map_or("", String::as_str);
+            target(Probe::Dns, format!("dns={question}@{address}"), cause, CORE_DNS)
         };
         let (cause, remedy) = match endpoints.is_empty() {
             true => (
@@ -212,14 +217,12 @@ impl Check<'_> {
     }
 
     /// Returns the service's ready endpoints.
-    async fn endpoints(&self, service: &str) -> Result<Vec<Value>, Fault> {
-        let slices = self.api.list(&format!("/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices?labelSelector=kubernetes.io/service-name%3D{service}")).await?;
-        Ok(slices
-            .iter()
-            .flat_map(|slice| items(&slice["endpoints"]))
-            .filter(|endpoint| endpoint["conditions"]["ready"] != false)
-            .cloned()
-            .collect())
+    async fn endpoints(&self, service: &str) -> Result<Vec<Endpoint>, Fault> {
+        let selection = ListParams::default().labels(&format!("kubernetes.io/service-name={service}"));
+        let slices = self.api.system::<EndpointSlice>().list(selection, |slice| slice.endpoints).await?;
+        let is_ready =
+            |endpoint: &Endpoint| endpoint.conditions.as_ref().and_then(|found| found.ready) != Some(false);
+        Ok(slices.into_iter().flatten().flatten().filter(is_ready).collect())
     }
 }
 

@@ -2,40 +2,46 @@
 //!
 //! Invariant: a check of named nodes reads only those nodes and one peer, so its cost does not grow with the cluster.
 
+use std::fmt::Debug;
+
 use futures::future::try_join_all;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube::{Resource, ResourceExt};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use worker::role::readiness::diagnosis::{condition, items, text};
 
-use super::api::SYSTEM;
+use super::api::{Kind, document};
 use super::{Check, Fault, name};
-use crate::kubernetes::reconcile::api::path_segment;
 use crate::operation::probe::Probe;
-
-pub const NODES: &str = "/api/v1/nodes";
-const METRICS: &str = "/apis/metrics.k8s.io/v1beta1/nodes";
 
 impl Check<'_> {
     /// Returns the nodes that the check covers. Names of nodes that do not exist are skipped.
     pub(super) async fn nodes(&self) -> Result<Vec<Value>, Fault> {
         let images = &self.options.config.spec.images;
         let configured = images.reference(&images.pause);
-        self.of_covered(NODES, |node| without_other_images(node, &configured)).await
+        self.of_covered(self.api.all::<Node>(), |node| without_other_images(document(node), &configured))
+            .await
     }
 
     /// The names of the covered nodes that metrics-server has measured.
     pub(super) async fn measured_nodes(&self) -> Result<Vec<String>, Fault> {
-        self.of_covered(METRICS, |node| name(&node).to_owned()).await
+        let kind = GroupVersionKind::gvk("metrics.k8s.io", "v1beta1", "NodeMetrics");
+        let resource = ApiResource::from_gvk_with_plural(&kind, "nodes");
+        let metrics = self.api.kind(|client| kube::Api::<DynamicObject>::all_with(client, &resource));
+        self.of_covered(metrics, |node| node.name_any()).await
     }
 
     /// Calls `visit` for each pod of `kube-system` that is on a covered node or has no node.
     pub(super) async fn visit_system_pods(&self, visit: impl Fn(Value)) -> Result<(), Fault> {
+        let pods = self.api.system::<Pod>();
+        let visit = |pod| visit(document(pod));
         if self.options.nodes.is_empty() {
-            return self.api.list_with(&format!("{SYSTEM}/pods"), visit).await.map(drop);
+            return pods.list(ListParams::default(), visit).await.map(drop);
         }
-        let on_node = async |node: &str| {
-            let path = format!("{SYSTEM}/pods?fieldSelector=spec.nodeName%3D{}", path_segment(node));
-            self.api.list_with(&path, &visit).await
-        };
+        let on_node = |node| pods.list(ListParams::default().fields(&format!("spec.nodeName={node}")), visit);
         try_join_all(self.asked().chain([""]).map(on_node)).await.map(drop)
     }
 
@@ -53,8 +59,8 @@ impl Check<'_> {
         if nodes.len() == 1 && !self.options.nodes.is_empty() {
             let is_peer =
                 |node: &Value| !self.covers(name(node)) && condition(node, "Ready")["status"] == "True";
-            match self.api.find(&format!("{NODES}?labelSelector=kubernetes.io/os!%3Dwindows"), is_peer).await
-            {
+            let with_linux = ListParams::default().labels("kubernetes.io/os!=windows");
+            match self.api.all::<Node>().find(with_linux, |node| Some(document(node)).filter(is_peer)).await {
                 Ok(peer) => nodes.extend(peer),
                 Err(fault) => self.outcomes.add(Probe::Check, "", Err(fault)),
             }
@@ -62,13 +68,15 @@ impl Check<'_> {
         nodes
     }
 
-    async fn of_covered<T>(&self, path: &str, extract: impl Fn(Value) -> T) -> Result<Vec<T>, Fault> {
+    async fn of_covered<K, T>(&self, objects: Kind<'_, K>, extract: impl Fn(K) -> T) -> Result<Vec<T>, Fault>
+    where
+        K: Resource + Clone + Debug + DeserializeOwned + Serialize,
+    {
         if self.options.nodes.is_empty() {
-            return self.api.list_with(path, extract).await;
+            return objects.list(ListParams::default(), extract).await;
         }
         let get = async |node: &str| {
-            let found = self.api.get(&format!("{path}/{}", path_segment(node))).await?;
-            Ok::<_, Fault>(Some(found).filter(|found| name(found) == node).map(&extract))
+            Ok::<_, Fault>(objects.get(node).await?.filter(|found| found.name_any() == node).map(&extract))
         };
         Ok(try_join_all(self.asked().map(get)).await?.into_iter().flatten().collect())
     }

@@ -7,15 +7,18 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Event, Pod, Service};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::ResourceExt;
+use kube::api::{DeleteParams, ListParams};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
-use worker::role::readiness::diagnosis::{CHECK_LABEL, text};
+use worker::role::readiness::diagnosis::CHECK_LABEL;
 
-use super::api::{Api, SYSTEM};
-use super::{AGAIN_AFTER, Fault, in_pod, name};
+use super::api::Api;
+use super::{AGAIN_AFTER, Fault, in_pod};
 
-pub const JOBS: &str = "/apis/batch/v1/namespaces/kube-system/jobs";
-pub const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/kube-system/networkpolicies";
 const ROLE_LABEL: &str = "app.kubernetes.io/component";
 /// This range is above Linux's ephemeral ports and above the node ports of services.
 const HOST_PORTS: std::ops::Range<u16> = 61000..65000;
@@ -26,7 +29,7 @@ pub struct Objects {
     pub host_port: u16,
     pub limit_seconds: u64,
     /// The Job's uid, once it exists.
-    pub owner: OnceLock<Value>,
+    pub owner: OnceLock<String>,
 }
 
 impl Objects {
@@ -65,14 +68,17 @@ impl Objects {
         self.owned(&self.name, "server", json!({"podSelector": {"matchLabels": {CHECK_LABEL: self.name}}, "ingress": [{}], "egress": [{}]}))
     }
 
-    pub fn pods_path(&self) -> String {
-        format!("{SYSTEM}/pods?labelSelector={CHECK_LABEL}%3D{}", self.name)
+    /// Selects the check's pods.
+    pub fn pods(&self) -> ListParams {
+        ListParams::default().labels(&format!("{CHECK_LABEL}={}", self.name))
     }
 
-    pub async fn events(&self, api: &Api, fields: &str) -> Result<Vec<Value>, Fault> {
-        let mut events = api.list(&format!("{SYSTEM}/events?fieldSelector={fields}")).await?;
-        events.retain(|event| text(&event["involvedObject"]["name"]).starts_with(&self.name));
-        Ok(events)
+    pub async fn events(&self, api: &Api, selection: ListParams) -> Result<Vec<Event>, Fault> {
+        let is_own = |event: &Event| {
+            event.involved_object.name.as_ref().is_some_and(|name| name.starts_with(&self.name))
+        };
+        let events = api.system().list(selection, |event| Some(event).filter(is_own)).await?;
+        Ok(events.into_iter().flatten().collect())
     }
 
     /// Deletes the objects. Pods that their kubelets have not stopped within `patience` are force-deleted.
@@ -80,21 +86,25 @@ impl Objects {
         if self.owner.get().is_none() {
             return Ok(());
         }
-        for kind in [JOBS, POLICIES, &format!("{SYSTEM}/services")] {
-            api.delete(&format!("{kind}/{}", self.name), 0).await?;
-        }
-        let pods = self.pods_path();
+        api.system::<Job>().delete(&self.name).await?;
+        api.system::<NetworkPolicy>().delete(&self.name).await?;
+        api.system::<Service>().delete(&self.name).await?;
+        let pods = api.system::<Pod>();
+        let delete_pods = |grace_seconds| {
+            let how = DeleteParams::background().grace_period(grace_seconds);
+            pods.call(move |pods| {
+                let how = how.clone();
+                async move { pods.delete_collection(&how, &self.pods()).await.map(drop) }
+            })
+        };
         let end = Instant::now() + patience;
-        api.delete(&pods, 1).await?;
-        while Instant::now() < end && !api.list(&pods).await?.is_empty() {
+        delete_pods(1).await?;
+        while Instant::now() < end && pods.find(self.pods(), |_| Some(())).await?.is_some() {
             sleep(AGAIN_AFTER).await;
         }
-        api.delete(&pods, 0).await?;
-        let events = self.events(api, "").await?;
-        try_join_all(
-            events.iter().map(async |event| api.delete(&format!("{SYSTEM}/events/{}", name(event)), 0).await),
-        )
-        .await
-        .map(drop)
+        delete_pods(0).await?;
+        let events = self.events(api, ListParams::default()).await?;
+        let delete = async |event: &Event| api.system::<Event>().delete(&event.name_any()).await;
+        try_join_all(events.iter().map(delete)).await.map(drop)
     }
 }

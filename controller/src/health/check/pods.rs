@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Event, Pod};
+use kube::api::ListParams;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use worker::role::readiness::diagnosis::{self, condition, items, seconds, text};
 use worker::status::report::{LINKS, Linking, Report};
 
-use super::api::SYSTEM;
+use super::api::document;
 use super::{AGAIN_AFTER, Check, Fault, SERVERS_BY, clocks, in_pod, name};
 use crate::operation::probe::Probe;
 use crate::os::failure_log::FailureLog;
@@ -175,13 +177,13 @@ impl Check<'_> {
     /// Creates the pod. The pod normally has no resource requests or limits, so that it fits on a full node. They are added only
     /// if a quota demands them.
     async fn create_pod(&self, mut pod: Value) -> Result<Value, Fault> {
-        let path = format!("{SYSTEM}/pods");
-        match self.api.create(&path, &pod).await {
+        let pods = self.api.system::<Pod>();
+        match pods.create(&pod).await {
             Err(fault) if fault.cause.contains("must specify") => {}
-            created => return created,
+            created => return created.map(document),
         }
         pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"cpu": "500m", "memory": "128Mi"}});
-        self.api.create(&path, &pod).await
+        pods.create(&pod).await.map(document)
     }
 
     /// Creates each node's pod, and waits until the pod has reached `phase` or has failed, or until this stage of the check ends.
@@ -198,7 +200,7 @@ impl Check<'_> {
             "Running" => pod["status"]["phase"] == phase && pod["status"]["podIP"].is_string(),
             _ => container_state(pod)["terminated"]["exitCode"] == 0,
         };
-        let is_awaited = |pod: &Value, warnings: &[Value]| {
+        let is_awaited = |pod: &Value, warnings: &[Event]| {
             !has_phase(pod)
                 && pod["status"]["phase"] != "Failed"
                 && !warning(warnings, pod, "FailedMount").is_some_and(|message| message.contains(LINKS))
@@ -206,14 +208,15 @@ impl Check<'_> {
         let mut failures = FailureLog::new("cannot list the test pods");
         while found.iter().flatten().any(|pod| is_awaited(pod, &warnings)) && Instant::now() < self.by(by) {
             sleep(AGAIN_AFTER).await;
-            let listed = self.api.list(&self.objects.pods_path()).await.map_err(|fault| fault.cause);
-            let Some(listed) = failures.note(listed) else { continue };
+            let listed = self.api.system::<Pod>().list(self.objects.pods(), document).await;
+            let Some(listed) = failures.note(listed.map_err(|fault| fault.cause)) else { continue };
             let mut listed: BTreeMap<_, _> =
                 listed.into_iter().map(|pod| (name(&pod).to_owned(), pod)).collect();
             for pod in found.iter_mut().flatten() {
                 *pod = listed.remove(name(pod)).unwrap_or(pod.take());
             }
-            warnings = self.objects.events(&self.api, "type%3DWarning").await.unwrap_or(warnings);
+            let selection = ListParams::default().fields("type=Warning");
+            warnings = self.objects.events(&self.api, selection).await.unwrap_or(warnings);
         }
         let judge = |(pod, (node, _)): (Result<Value, Fault>, (&Value, Value))| {
             pod.and_then(|pod| if has_phase(&pod) { Ok(pod) } else { Err(diagnose(node, &pod, &warnings)) })
@@ -222,11 +225,12 @@ impl Check<'_> {
     }
 }
 
-fn warning<'a>(events: &'a [Value], pod: &Value, reason: &str) -> Option<&'a str> {
+fn warning<'a>(events: &'a [Event], pod: &Value, reason: &str) -> Option<&'a str> {
     let event = events.iter().rfind(|event| {
-        event["involvedObject"]["name"] == name(pod) && text(&event["reason"]).starts_with(reason)
+        event.involved_object.name.as_deref() == Some(name(pod))
+            && event.reason.as_ref().is_some_and(|found| found.starts_with(reason))
     })?;
-    event["message"].as_str()
+    event.message.as_deref()
 }
 
 fn silent_kubelet() -> Fault {
@@ -236,7 +240,7 @@ fn silent_kubelet() -> Fault {
     )
 }
 
-fn diagnose(node: &Value, pod: &Value, warnings: &[Value]) -> Fault {
+fn diagnose(node: &Value, pod: &Value, warnings: &[Event]) -> Fault {
     const LOGS: &str = "see `k0s status`, `k0s logs kubelet` and `k0s logs containerd` on the node";
     let status = &pod["status"];
     let ended = &container_state(pod)["terminated"];

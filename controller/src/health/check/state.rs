@@ -3,6 +3,8 @@
 //! These results lag behind a start or a repair, so the probes are repeated until they pass, unless the check has already failed.
 
 use futures::future::{join_all, join5};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use kube::api::ListParams;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -12,8 +14,8 @@ use worker::status::problems::Problem;
 use worker::status::report::{self, OF_CERTIFICATES, OF_DISKS, Report};
 use worker::status::{Components, Status, client, detection};
 
-use super::api::Api;
-use super::control_plane::{Controller, LEASES, listed, own_name, time_of};
+use super::api::{Api, document};
+use super::control_plane::{Controller, listed, own_name, time_of};
 use super::pods::Server;
 use super::{AGAIN_AFTER, Check, Fault, Outcomes, STATE_BY, name};
 use crate::config::join_host_port;
@@ -94,7 +96,7 @@ impl Check<'_> {
     async fn of_controllers(&self, controllers: &[Controller], found: &Outcomes) -> Result<(), Fault> {
         let mut holders = Vec::new();
         for controller in controllers.iter().filter(|controller| !controller.lease.is_empty()) {
-            let lease = self.api.get(&format!("{LEASES}/{}", controller.lease)).await?;
+            let lease = self.leases().get(&controller.lease).await?.map(document).unwrap_or_default();
             let report = Report::in_object(&lease);
             holders.extend(
                 report
@@ -108,9 +110,8 @@ impl Check<'_> {
         }
         // A witness that does not answer is reported by the datastore's status, not here.
         let own = own_name(&self.own_status().await);
-        for lease in
-            self.api.list(&format!("{LEASES}?labelSelector=app.kubernetes.io/component%3Dwitness")).await?
-        {
+        let witnesses = ListParams::default().labels("app.kubernetes.io/component=witness");
+        for lease in self.leases().list(witnesses, document).await? {
             if let Some(witness) = listed(&lease).filter(|witness| witness.node != own) {
                 of_object(&witness.node, &lease, found);
             }
@@ -163,8 +164,8 @@ impl Check<'_> {
     }
 
     async fn of_metrics(&self, servers: &[Server], found: &Outcomes) -> Result<(), Fault> {
-        let service =
-            self.api.get("/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io").await?;
+        let service = self.api.all::<APIService>().get("v1beta1.metrics.k8s.io").await?;
+        let service = service.map(document).unwrap_or_default();
         if service.is_null() {
             found.skip(Probe::Metrics, "", "the cluster has no metrics-server");
         } else if !servers.is_empty() {

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use kube::Api;
-use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
+use kube::api::{ListParams, ObjectList, ObjectMeta, Patch, PatchParams};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use worker::host::causes::with_causes;
@@ -14,8 +14,8 @@ pub const FIELD_MANAGER: &str = "k0s";
 /// Maximum number of objects in one page of a list.
 const PAGE: u32 = 100;
 /// How often a request is repeated while the API server answers "429 Too Many Requests", and the pause before each repetition.
-pub const BUSY_RETRIES_MAX: usize = 15;
-pub const BUSY_PAUSE: Duration = Duration::from_secs(1);
+const BUSY_RETRIES_MAX: usize = 15;
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Writes the object by server-side apply. The API server stores nothing if the object is already as wanted.
 pub async fn apply<K: Clone + DeserializeOwned + Debug>(api: &Api<K>, object: &Value) -> kube::Result<K> {
@@ -41,13 +41,37 @@ pub async fn list<K: Clone + DeserializeOwned + Debug, T>(
     selection: ListParams,
     extract: fn(K) -> T,
 ) -> kube::Result<Vec<T>> {
-    let mut parameters = selection.limit(PAGE);
+    list_through(|page| async move { api.list(&page).await }, selection, extract).await
+}
+
+/// Like [`list`], but `request` sends the request for each page, and can give it a time limit.
+pub async fn list_through<K: Clone, T, F: Future<Output = kube::Result<ObjectList<K>>>>(
+    request: impl Fn(ListParams) -> F,
+    selection: ListParams,
+    extract: impl Fn(K) -> T,
+) -> kube::Result<Vec<T>> {
     let mut all = Vec::new();
+    let keep = |object| {
+        all.push(extract(object));
+        None::<()>
+    };
+    search(request, selection.limit(PAGE), keep).await?;
+    Ok(all)
+}
+
+/// Lists page by page until `choose` returns something. The limit of `selection` is the size of the first page.
+pub async fn search<K: Clone, T, F: Future<Output = kube::Result<ObjectList<K>>>>(
+    request: impl Fn(ListParams) -> F,
+    mut selection: ListParams,
+    mut choose: impl FnMut(K) -> Option<T>,
+) -> kube::Result<Option<T>> {
     loop {
-        let page = patiently(|| api.list(&parameters)).await?;
-        all.extend(page.items.into_iter().map(extract));
-        let Some(token) = page.metadata.continue_.filter(|token| !token.is_empty()) else { return Ok(all) };
-        parameters = parameters.continue_token(&token);
+        let page = patiently(|| request(selection.clone())).await?;
+        let found = page.items.into_iter().find_map(&mut choose);
+        match page.metadata.continue_.filter(|token| found.is_none() && !token.is_empty()) {
+            Some(token) => selection = selection.limit(PAGE).continue_token(&token),
+            None => return Ok(found),
+        }
     }
 }
 
@@ -63,7 +87,7 @@ pub async fn patiently<T, F: Future<Output = kube::Result<T>>>(request: impl Fn(
     request().await
 }
 
-pub fn is_busy(error: &kube::Error) -> bool {
+fn is_busy(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 429)
 }
 
