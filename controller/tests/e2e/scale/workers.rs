@@ -1,10 +1,13 @@
-//! Simulated workers. They write the objects and annotations that real ones write, but run no kubelet and download nothing.
+//! Simulated workers. They write the objects and annotations that real ones write, but run no pods and download nothing.
 //!
 //! Apart from the first list of each watch they read nothing, so all reads that the API server counts are the controller's.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures::future::try_join_all;
 use futures::{StreamExt, stream};
 use hyper::Request;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -12,7 +15,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{Config, watcher};
+use kube::runtime::watcher::{Config, watch_object, watcher};
 use kube::{Api, Client, Resource, ResourceExt};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde::de::DeserializeOwned;
@@ -30,8 +33,10 @@ pub struct Workers {
     pub client: Client,
     /// While this is false, no worker answers the upgrade request (signal) of a Plan.
     pub answers: watch::Sender<bool>,
-    /// The steps that the workers have reached, such as `approved NAME`.
-    reached: Mutex<BTreeSet<String>>,
+    /// The names of the workers or pods that have reached each step, such as `approved`.
+    reached: Mutex<BTreeMap<&'static str, BTreeSet<String>>>,
+    /// The number of upgrades that the workers have begun.
+    pub upgrades_begun: AtomicUsize,
 }
 
 /// A name with the most characters that a host name may have.
@@ -41,16 +46,26 @@ pub fn name(number: usize) -> String {
 
 impl Workers {
     pub fn new(client: Client) -> Workers {
-        Workers { client, answers: watch::Sender::new(false), reached: Mutex::default() }
+        Workers {
+            client,
+            answers: watch::Sender::new(false),
+            reached: Mutex::default(),
+            upgrades_begun: AtomicUsize::new(0),
+        }
     }
 
     /// The number of workers that have reached this step.
     pub fn count(&self, step: &str) -> usize {
-        self.reached.lock().unwrap().iter().filter(|entry| entry.starts_with(step)).count()
+        self.reached.lock().unwrap().get(step).map_or(0, BTreeSet::len)
     }
 
-    fn reach(&self, step: &str, name: &str) {
-        self.reached.lock().unwrap().insert(format!("{step} {name}"));
+    /// A number that grows whenever a worker or a pod reaches a step.
+    pub fn progress(&self) -> usize {
+        self.reached.lock().unwrap().values().map(BTreeSet::len).sum()
+    }
+
+    fn reach(&self, step: &'static str, name: &str) {
+        self.reached.lock().unwrap().entry(step).or_default().insert(name.to_owned());
     }
 
     /// Reacts to changes in the cluster until the future is dropped.
@@ -90,7 +105,7 @@ impl Workers {
     }
 
     /// Registers the Nodes, each with 25 images and three system pods.
-    pub async fn register(&self, workers: usize, release: &str) {
+    pub async fn register(&self, workers: usize, release: &str, kubelet_port: u16) {
         let register = async |number| {
             let image =
                 |n| json!({"names": [format!("registry.example/app-{n}@sha256:{n:064}")], "sizeBytes": 1});
@@ -106,6 +121,9 @@ impl Workers {
                 },
                 "status": {
                     "conditions": [{"type": "Ready", "status": "True"}],
+                    "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
+                    "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_port}},
+                    "declaredFeatures": ["ExtendWebSocketsToKubelet"],
                     "images": Vec::from_iter((0..25).map(image)),
                 },
             });
@@ -177,18 +195,41 @@ impl Workers {
         signal["status"] = json!({"status": phase, "message": release});
         metadata["annotations"][SIGNAL] = signal.to_string().into();
         metadata["resourceVersion"] = node.resource_version().into();
-        self.patch_node(&node.name_any(), metadata).await
+        self.patch_node(&node.name_any(), metadata).await?;
+        self.upgrades_begun.fetch_add(usize::from(phase == "Cordoning"), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Asks the controller to check one worker, as a worker on trial does. Returns the failures that the check has found.
+    pub async fn ask_for_check(&self, number: usize) -> Value {
+        let name = name(number);
+        let set = |request: Value| {
+            let label = request.as_str().map(|_| "true");
+            json!({"labels": {CHECK_REQUEST: label}, "annotations": {CHECK_REQUEST: request, CHECK_ANSWER: null}})
+        };
+        self.patch_node(&name, set(json!({"number": 1}).to_string().into())).await.unwrap();
+        let mut versions = pin!(watch_object(Api::<Node>::all(self.client.clone()), &name));
+        let answer = loop {
+            let node = versions.next().await.unwrap().unwrap().unwrap();
+            if let Some(answer) = node.annotations().get(CHECK_ANSWER) {
+                break serde_json::from_str::<Value>(answer).unwrap();
+            }
+        };
+        self.patch_node(&name, set(Value::Null)).await.unwrap();
+        answer["failed"].clone()
     }
 
     /// Reports, for each node that the ConfigMap lists, that the node has completed the rotation's current step.
     async fn take_turn(&self, map: ConfigMap) -> kube::Result<()> {
         let data = map.data.unwrap_or_default();
-        for node in data.get("nodes").into_iter().flat_map(|nodes| nodes.split_terminator(',')) {
+        let renew = async |node: &str| {
             self.patch_node(node, json!({"annotations": {"k0s.k0sproject.io/certificates": data["step"]}}))
                 .await?;
             self.reach("renewed", node);
-        }
-        Ok(())
+            Ok(())
+        };
+        let nodes = data.get("nodes").into_iter().flat_map(|nodes| nodes.split_terminator(','));
+        try_join_all(nodes.map(renew)).await.map(drop)
     }
 
     async fn patch_node(&self, name: &str, metadata: Value) -> kube::Result<()> {
