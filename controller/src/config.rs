@@ -151,7 +151,7 @@ section! {
         scheduler "scheduler": Scheduler = Scheduler::default(),
         storage "storage": Storage = Storage::default(),
         network "network": Network = Network::default(),
-        /// Settings of the kubelet, which a worker chooses with `--profile`.
+        /// Named sets of kubelet settings. A worker chooses one of them with `--profile`.
         worker_profiles "workerProfiles": Vec<WorkerProfile> = Vec::new(),
         telemetry "telemetry": Telemetry = Telemetry::default(),
         /// System users that the components run as.

@@ -39,7 +39,7 @@ pub struct Spec {
     pub scheduler: Scheduler,
     pub storage: Storage,
     pub network: Network,
-    /// Settings of the kubelet, which a worker chooses with `--profile`.
+    /// Named sets of kubelet settings. A worker chooses one of them with `--profile`.
     pub worker_profiles: Vec<WorkerProfile>,
     pub telemetry: Telemetry,
     /// System users that the components run as.

@@ -183,7 +183,7 @@ impl FromStr for HostPort {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const NO_HOST: &str = "must be an IP address or DNS name, optionally followed by a port";
         if is_any_address(text) {
-            return Err("must not be the any-address");
+            return Err("must not be the unspecified address (0.0.0.0 or ::)");
         }
         if is_host(text) {
             return Ok(Self { host: text.to_owned(), port: None });
@@ -198,7 +198,7 @@ impl FromStr for HostPort {
             return Err(NO_HOST);
         }
         if is_any_address(host) {
-            return Err("must not be the any-address");
+            return Err("must not be the unspecified address (0.0.0.0 or ::)");
         }
         match port.parse() {
             Ok(port) if port != 0 => Ok(Self { host: host.to_owned(), port: Some(port) }),

@@ -115,7 +115,7 @@ impl Api {
             report.invalid(
                 &at.child("address"),
                 quoted(&self.address.to_string()),
-                "must not be the any-address",
+                "must not be the unspecified address (0.0.0.0 or ::)",
             );
         }
         for argument in

@@ -20,7 +20,7 @@ section! {
     pub struct KubeRouter {
         /// Let kube-router choose the MTU of pods.
         auto_mtu "autoMTU" (always): bool = true,
-        /// Used only without `autoMTU`.
+        /// The MTU of pods. It takes effect only if `autoMTU` is false.
         mtu "mtu": i32 = 0,
         /// Port of its metrics; 0 turns them off.
         metrics_port "metricsPort": i32 = 8080,

@@ -140,6 +140,13 @@ impl Network {
                 "must be between 0 and 65535, inclusive",
             );
         }
+        if self.provider == Provider::KubeRouter && self.kube_router.auto_mtu && self.kube_router.mtu != 0 {
+            let router = at.child("kuberouter");
+            report.warn_of(
+                &router.child("mtu"),
+                format!("{router}.mtu is ignored, because kube-router chooses the MTU: set {router}.autoMTU to false"),
+            );
+        }
         if !is_dns_name(&self.cluster_domain) {
             report.invalid(&at.child("clusterDomain"), quoted(&self.cluster_domain), "invalid DNS name");
         }

@@ -219,7 +219,10 @@ impl Part for Controllers {
             Step::Announce => super::sole_leader::announce(&self.cx).await.describe("cannot create them"),
             Step::Publish(census) => {
                 self.cx.desired.send_if_modified(|desired| desired.take(census));
-                tracing::info!("{} controllers are running", census.running);
+                match census.running {
+                    1 => tracing::info!("1 controller is running"),
+                    running => tracing::info!("{running} controllers are running"),
+                }
                 Ok(())
             }
             Step::Renew(ref name, census) => api::apply(&self.leases, &self.lease(name, census))

@@ -1,0 +1,5 @@
+spec:
+  storage: { type: sqlite }
+  network:
+    kuberouter:
+      mtu: 1400
