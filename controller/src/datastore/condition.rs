@@ -21,7 +21,8 @@ use super::members::{Alarm, Group, Members, Progress};
 use crate::config::DatastoreKind;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-const ANSWERED_WITHIN: Duration = Duration::from_secs(4);
+/// The status waits this long for the datastore, which does not answer while it looks for its first leader.
+pub(crate) const ANSWERED_WITHIN: Duration = Duration::from_secs(4);
 /// If a datastore that has answered before answers no request for this long, it is reported as overdue.
 const SILENT_FOR_MAX: Duration = Duration::from_secs(120);
 /// Number of log entries by which a member may lag behind the leader. A busy cluster writes this many in a few seconds.

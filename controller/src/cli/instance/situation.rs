@@ -21,8 +21,9 @@ use crate::datastore::{self, Standing};
 use crate::machine::service;
 use crate::run::witness_note;
 
-/// The time limit is short, because the answer is only used to improve an error message.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// The time limit is short, because the answer is only used to improve an error message. But it must outlast the waits of the
+/// status itself, which are longest while k0s is starting.
+const ANSWER_WITHIN: Duration = datastore::condition::ANSWERED_WITHIN.saturating_mul(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
