@@ -12,9 +12,10 @@ start_mirror_and_node() {
     eventually here k0s ctr images push --local --tlscacert mirror-ca.crt --user puller:secret $MIRROR/shop/web:1.0 k0s.test/tools:1
 }
 
-# The mirror has a self-signed certificate, and the user `puller` with the password `secret`.
+# The mirror has a certificate from the private CA mirror-ca.crt, and the user `puller` with the password `secret`.
 start_mirror() {
     new_machine mirror 192.0.2.50 mirror.example.com
+    new_server_certificate mirror DNS:mirror.example.com
     save htpasswd mirror <<'END'
 puller:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW
 END
@@ -22,11 +23,9 @@ END
 version: "0.1"
 storage: {inmemory: {}}
 auth: {htpasswd: {realm: mirror, path: htpasswd}}
-http: {addr: ":5000", tls: {certificate: /run/shared/mirror-ca.crt, key: server.key}}
+http: {addr: ":5000", tls: {certificate: /run/shared/mirror.crt, key: /run/shared/mirror.key}}
 END
-    at mirror 'openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=mirror.example.com \
-            -addext subjectAltName=DNS:mirror.example.com -keyout server.key -out /run/shared/mirror-ca.crt 2>/dev/null
-        setsid --fork docker-registry serve registry.yaml </dev/null >/var/log/registry.log 2>&1'
+    at mirror 'setsid --fork docker-registry serve registry.yaml </dev/null >/var/log/registry.log 2>&1'
     eventually at mirror curl -fsS --cacert /run/shared/mirror-ca.crt --user puller:secret https://$MIRROR/v2/
 }
 
