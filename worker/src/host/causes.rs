@@ -24,7 +24,8 @@ pub fn with_causes(error: &dyn Error) -> String {
         }
         cause = error.source();
     }
-    text
+    // kube and hyper begin these errors with the names of their types.
+    text.replace("ServiceError: client error (Connect): ", "cannot connect: ").replace("ServiceError: ", "")
 }
 
 /// Removes the objects that another program's error message quotes, because they can contain the values of a Secret.
@@ -56,6 +57,17 @@ mod tests {
         }
         let plain = "data[a]: Required value";
         assert_eq!(without_objects(plain), plain);
+    }
+
+    #[tokio::test]
+    async fn a_refused_connection_is_shown_without_the_names_of_types() {
+        let config = kube::Config::new(format!("http://{}", testkit::ports::free_address()).parse().unwrap());
+        let error = crate::host::api_client::client(config).unwrap().apiserver_version().await.unwrap_err();
+        assert!(
+            with_causes(&error).starts_with("cannot connect: tcp connect error"),
+            "{}",
+            with_causes(&error)
+        );
     }
 
     #[test]

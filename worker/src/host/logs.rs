@@ -39,6 +39,9 @@ const CONSOLE: &str = "K0S_CONSOLE";
 
 /// Crates that write so much debug output that the output of k0s would be hard to find.
 const QUIET_CRATES: [&str; 6] = ["h2", "hyper", "hyper_util", "rustls", "tonic", "tower"];
+/// The modules that warn about a datastore's connection limit and its alarms. A command that opens a datastore serves no clients,
+/// and raises alarms only on purpose, so these warnings would mislead its user.
+const OF_SERVING_DATASTORE: [&str; 2] = ["kine_rs::server::listen::descriptors", "kine_rs::store::driver"];
 /// The `tracing` target of the lines that components write.
 const COMPONENT: &str = "component";
 /// Modules whose info-level lines are the steps that [`Console::Steps`] shows on a terminal.
@@ -104,8 +107,15 @@ pub fn install(console: Console, level: Level) {
     let filter = Targets::new()
         .with_default(if is_short { level } else { level.max(Level::INFO) })
         .with_targets(QUIET_CRATES.map(|name| (name, LevelFilter::from_level(level.min(Level::INFO)))))
-        // `kube_client` logs every failed request as an error, but only its callers know which failures matter.
-        .with_target("kube_client", LevelFilter::OFF);
+        .with_targets(
+            OF_SERVING_DATASTORE
+                .into_iter()
+                .filter(|_| is_short && level == Level::WARN)
+                .map(|name| (name, Level::ERROR)),
+        )
+        // kube logs every failed request and watch, but only its callers know which failures matter.
+        .with_target("kube_client", LevelFilter::OFF)
+        .with_target("kube_runtime::watcher", LevelFilter::OFF);
     tracing_subscriber::registry().with(filter).with(output).init();
 }
 

@@ -183,7 +183,8 @@ impl Source {
                 // A missing profile can also give 403, because nodes may read only the profiles that exist.
                 Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => (
                     Failure::Refused(status.message),
-                    "check --profile, and check that the controllers do not run an older k0s version than this worker",
+                    "if `k0s status` shows that the controllers are ready, check --profile, and check that they do not run an older \
+                     k0s version than this worker",
                 ),
                 Err(error) => (Failure::of(&error), Failure::of(&error).remedy()),
             };

@@ -6,13 +6,13 @@ use anyhow::{Context, bail};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
+use worker::host::causes::with_causes;
 use worker::host::progress;
 
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::plan::{self as resource, State};
 use crate::operation::rollout::Rollout;
 use crate::operation::upgrade_record::BY_HAND;
-use crate::os::failure_log::FailureLog;
 use crate::upgrade::Installed;
 use crate::upgrade::autopilot::leftovers;
 use crate::upgrade::fleet::{self, Fleet};
@@ -37,12 +37,19 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     let mut left = String::new();
     let mut since = Instant::now();
     let mut has_upgraded = !fleet.upgraded(&rollout).is_empty();
-    let mut failures = FailureLog::new("cannot follow the rollback");
+    let mut failure = String::new();
     while since.elapsed() < within {
         sleep(LOOK_EVERY).await;
         // Requests may fail for a while, because this controller restarts too.
         let look = async { stop_plan(&client, &rollout).await.and(Fleet::read(&client).await) };
-        let Some(fleet) = failures.note(look.await) else { continue };
+        let fleet = match look.await {
+            Ok(fleet) => fleet,
+            Err(error) => {
+                failure = format!(" (the last request has failed: {})", with_causes(&error));
+                continue;
+            }
+        };
+        failure.clear();
         let in_flight = fleet.0.iter().filter(|(_, member)| member.has_open_signal);
         let now =
             fleet::named(fleet.to_roll_back(&rollout).into_iter().chain(in_flight).map(|(id, _)| &id.1));
@@ -69,7 +76,9 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
             (left, since) = (now, Instant::now());
         }
     }
-    bail!("the rollback continues in the background, but is still waiting for {left}: see `k0s status` there")
+    bail!(
+        "the rollback continues in the background, but is still waiting for {left}: see `k0s status` there{failure}"
+    )
 }
 
 /// Marks the running Autopilot Plan as failed. A leader that runs `+k0s.100` does not read the stored record of the upgrade, so it

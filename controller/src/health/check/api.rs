@@ -157,6 +157,10 @@ fn fault(error: kube::Error) -> Fault {
             "PodSecurity",
             "the namespace kube-system needs the Pod Security level `privileged`, which kube-proxy needs too",
         ),
+        (
+            "no answer within",
+            "see `k0s status` and `k0s logs kube-apiserver` on the controller; a slow machine needs a longer --timeout",
+        ),
         ("certificate", "check the clocks, and see `k0s certificate list`"),
     ];
     let remedy = known.into_iter().find(|(sign, _)| cause.contains(sign));
