@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions for docs/operating/certificates.md. The page uses three clusters in turn, and only some sections have a worker.
+# Functions for docs/operating/certificates.md. The page uses four clusters in turn, and only some sections have a worker.
 
 readonly PKI=/var/lib/k0s/pki
 readonly ONLY_API=--disable-components=kube-controller-manager,kube-scheduler,konnectivity-server,metrics-server
@@ -93,4 +93,16 @@ restore_backup() {
     wait_until_ready
     here 'k0s token create --role=worker --expiry=1h --wait >token'
     copy /root/token worker-1
+}
+
+## A missed rotation
+
+# Starts three controllers, and rotates the CA while the third is powered off.
+miss_a_rotation() {
+    discard_all
+    start_three_controllers "$ONLY_API"
+    power_off controller-3
+    here 'k0s certificate rotate --ca; k0s certificate drop-old' >/dev/null
+    power_on controller-3
+    eventually at controller-3 "k0s status | grep 'has dropped the key'"
 }

@@ -1,13 +1,14 @@
 # shellcheck shell=bash
 # Functions for docs/operating/helm.md.
 
-# Starts https://charts.example.com with the charts `shop` and `blog`. Its self-signed certificate is /run/shared/ca.crt.
+# Starts https://charts.example.com with the charts `shop` and `blog`. The certificate of its CA is /run/shared/charts-ca.crt.
 start_repository() {
     new_machine charts 192.0.2.50 charts.example.com
     package_chart shop
     package_chart blog
     save serve.py charts <<'END'
-import base64, http.server, ssl
+import base64, http.server
+from https import serve
 
 class WithLogin(http.server.SimpleHTTPRequestHandler):
     def do_GET(self):
@@ -16,18 +17,13 @@ class WithLogin(http.server.SimpleHTTPRequestHandler):
         else:
             self.send_error(401)
 
-tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-tls.load_cert_chain("/run/shared/ca.crt", "/root/server.key")
-server = http.server.ThreadingHTTPServer(("", 443), WithLogin)
-server.socket = tls.wrap_socket(server.socket, server_side=True)
-server.serve_forever()
+serve("/run/shared/charts", WithLogin)
 END
-    at charts 'openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=charts.example.com \
-            -addext subjectAltName=DNS:charts.example.com -keyout server.key -out /run/shared/ca.crt 2>/dev/null
-        cd /srv
+    new_server_certificate charts DNS:charts.example.com
+    at charts 'cd /srv
         helm repo index .
-        setsid --fork python3 /root/serve.py </dev/null >/var/log/repository.log 2>&1'
-    eventually at charts curl -fsS --cacert /run/shared/ca.crt --user me:secret https://charts.example.com/index.yaml
+        setsid --fork python3 -B /root/serve.py </dev/null >/var/log/repository.log 2>&1'
+    eventually at charts curl -fsS --cacert /run/shared/charts-ca.crt --user me:secret https://charts.example.com/index.yaml
 }
 
 # The chart has one ConfigMap, which shows the value `replicas` and the revision of the release.
@@ -43,7 +39,7 @@ END
 }
 
 write_files_for_secrets() {
-    here 'echo "replicas: 3" >values.yaml; echo me >username; echo secret >password; cp /run/shared/ca.crt .'
+    here 'echo "replicas: 3" >values.yaml; echo me >username; echo secret >password; cp /run/shared/charts-ca.crt ca.crt'
 }
 
 # Arguments: the namespace of a release, and the text that its ConfigMap must have.

@@ -48,10 +48,10 @@ add_blob() {
 # write_image under every name.
 serve() {
     echo '192.0.2.1 registry.example.com quay.io' >>"$SITE/hosts"
-    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=example.com -keyout server.key -out server.crt \
-        -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:example.com,DNS:registry.example.com,DNS:quay.io 2>/dev/null
+    new_server_certificate server DNS:example.com,DNS:registry.example.com,DNS:quay.io
     cat >server.py <<'END'
-import http.server, re, ssl
+import http.server, re
+from https import serve
 
 class Handler(http.server.SimpleHTTPRequestHandler):
     def translate_path(self, path):
@@ -61,20 +61,17 @@ class Handler(http.server.SimpleHTTPRequestHandler):
     def guess_type(self, path):
         return "application/vnd.oci.image.manifest.v1+json" if path.endswith("/manifest") else "application/octet-stream"
 
-tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-tls.load_cert_chain("server.crt", "server.key")
-server = http.server.ThreadingHTTPServer(("192.0.2.1", 443), Handler)
-server.socket = tls.wrap_socket(server.socket, server_side=True)
-server.serve_forever()
+serve("server", Handler)
 END
-    setsid --fork python3 server.py >server.log 2>&1 </dev/null
-    eventually curl -fsS --cacert server.crt https://example.com/k0s/install.sh
+    setsid --fork python3 -B server.py >server.log 2>&1 </dev/null
+    eventually curl -fsS --cacert server-ca.crt https://example.com/k0s/install.sh
 }
 
 # Makes a machine the current one. It has no k0s, and trusts the site's HTTPS server.
 without_k0s() {
     on "$1"
-    here 'rm /usr/local/bin/k0s; cat /run/shared/server.crt >>/etc/ssl/certs/ca-certificates.crt'
+    here rm /usr/local/bin/k0s
+    trust server-ca.crt "$1"
 }
 
 # `k0s fetch` needs a published binary that contains programs, but the test build contains none. This replaces the published binary
