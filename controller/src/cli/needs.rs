@@ -38,7 +38,7 @@ enum Need {
     Backups,
 }
 
-/// What a command does on a witness, if the witness meets the command's [`Need`].
+/// The behaviour of a command on a witness, if the witness meets the command's [`Need`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnWitness {
     /// The command works on a witness for one of these reasons: it concerns only this machine, it reaches the cluster through the
@@ -144,7 +144,7 @@ const NEEDS: &[(Need, OnWitness, &[&str])] = &[
 
 const ON_WORKER: &str = "this machine is a worker: run this command on a controller";
 
-/// What the typed command requires of the machine, and the directories in which it looks for k0s.
+/// The requirements of the typed command, and the directories in which the command looks for k0s.
 pub struct Requirement {
     need: Need,
     choices: PathChoices,

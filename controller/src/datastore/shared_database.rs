@@ -61,7 +61,7 @@ pub enum SharedDatabaseError {
     File(#[from] FileError),
 }
 
-/// What the data directory records about its cluster's store.
+/// The data directory's record of its cluster's store.
 pub struct Expected {
     address: SqlAddress,
     configured: String,

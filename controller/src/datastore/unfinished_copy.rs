@@ -138,8 +138,8 @@ fn judge(cluster_id: u64, last_move: &LastMove, history: History) -> Verdict {
     }
     match last_move.state {
         MoveState::Running | MoveState::Marked if history == History::None => Verdict::Refuse,
-        // A move never leaves a copy whose record has the state `Failed`. That state means that a controller has served this store,
-        // or that the data was converted or restored.
+        // A move never writes `Failed` into its copy. So a store with that state is not an abandoned copy: a controller has served
+        // it since, or its data was converted or restored.
         MoveState::Running | MoveState::Marked | MoveState::Failed(_) => Verdict::ServeWithWarning,
         // If the cluster has left this store, the module `moving` refuses it.
         MoveState::Arrived | MoveState::Checked | MoveState::Switched => Verdict::Serve,

@@ -137,7 +137,7 @@ impl Definition {
 
 /// An absolute path without links. Unlike `fs::canonicalize`, it works while the target does not exist or is not mounted.
 fn resolved(path: &Path) -> PathBuf {
-    /// The same limit as the kernel's.
+    /// The kernel, too, follows at most this many links in one path.
     const LINKS_MAX: usize = 40;
     fn follow(mut real: PathBuf, path: &Path, links: &mut usize) -> PathBuf {
         for part in path.components() {

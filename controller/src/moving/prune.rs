@@ -63,7 +63,7 @@ pub async fn run(
     // target of a move that begins after the check.
     let Moves { unused, switch, last, .. } = Moves::read(paths)?;
     board.refuse_in_flight().await?;
-    ensure!(switch.is_none(), "this controller has not finished its move: see `k0s status`");
+    ensure!(switch.is_none(), "this controller has not finished the move of its datastore: see `k0s status`");
     let seen = board.read().await?;
     // The record of a move is never deleted. So a store without such a record either began empty, or was restored from a backup
     // that is older than every move.

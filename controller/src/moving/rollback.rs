@@ -84,7 +84,7 @@ pub async fn run(request: Request<'_>) -> Result<Outcome> {
     let moves = Moves::read(paths)?;
     let (None, Some(undone)) = (&moves.switch, moves.last) else {
         bail!(
-            "this controller has not finished its move: start k0s, which finds out whether the cluster has switched to the new storage"
+            "this controller has not finished the move of its datastore: start k0s, which finds out whether the cluster has switched to the new storage"
         );
     };
     let old = OldData::find(&moves, paths).await?;

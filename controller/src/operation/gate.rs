@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::turns::{self, Progress, Turn};
 
-/// The kinds of long operations. Their names appear in `k0s status -o json` and in claims, which other releases read.
+/// The kinds of long operations. Their names appear in `k0s status -o json` and in the Leases with which operations announce
+/// themselves, which other releases read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     /// `k0s upgrade` on a controller.

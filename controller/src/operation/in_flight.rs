@@ -189,7 +189,7 @@ impl Records {
             operation: Operation::Join,
             progress: format!("the member at {host} has not caught up yet"),
             remedy: format!(
-                "wait for it to catch up, or cancel the join with `k0s etcd leave --peer-address {host}`"
+                "wait for the new member to catch up, or cancel the join with `k0s etcd leave --peer-address {host}`"
             ),
             restarts: None,
         })

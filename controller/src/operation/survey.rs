@@ -86,8 +86,8 @@ impl Surveyor {
         let socket = self.paths.datastore_socket();
         let board = Board::of(client::channel(socket.clone()));
         let members = Members::of(&socket);
-        // With an external etcd, k0s does not manage members and does not export. It may also be denied access to the key of the
-        // move record there.
+        // With an external etcd, k0s neither manages members nor exports the datastore. That etcd may also deny access to the
+        // key that records a move to another storage.
         let is_external = self.rotation.needs_api();
         let (of_api, rotation, moving, group) = tokio::join!(
             answer(end, API, async { in_api(&client.clone()?).await.map_err(|error| api::reason(&error)) }),

@@ -88,7 +88,7 @@ pub fn backdate(dir: &Path, now: OffsetDateTime) -> Result<(), PkiError> {
     for ca in premature(dir, now) {
         ca.renew(dir, Validity { start: MADE_AFTER, ..ca.validity })?;
         tracing::warn!(
-            "{} was not valid before {}, so it was issued again with the same key; if this machine's clock is behind, correct the clock",
+            "the validity of {} began only at {}, which is in the future, so it was issued again with the same key; if this machine's clock is behind, correct the clock",
             ca.kind,
             certificate::shown(&ca.validity.start)
         );

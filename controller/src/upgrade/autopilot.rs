@@ -69,7 +69,7 @@ struct Objected {
     objection: (State, String),
 }
 
-/// What the leader remembers about one machine. It is reset when the machine's upgrade request (signal) changes, and when the
+/// The leader's memory of one machine. It is reset when the machine's upgrade request (signal) changes, and when the
 /// machine's turn begins or ends.
 struct Seen {
     has_turn: bool,

@@ -83,7 +83,7 @@ pub async fn answers_node(server: SocketAddr, name: &str) -> bool {
     false
 }
 
-/// In an IPv6 cluster the answer has no addresses, which is not an error.
+/// The query asks for IPv4 addresses. In an IPv6 cluster the answer is therefore empty, which is not an error.
 async fn answers_once(server: SocketAddr, name: &str, network: Option<PathBuf>) -> bool {
     matches!(ask_once(server, name, A, network).await, Answer::Exists(_))
 }

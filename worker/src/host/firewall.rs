@@ -12,8 +12,7 @@ use std::process::{Command, Stdio};
 use self::rule::{Rule, Verdict};
 use super::netlink::{self, NETFILTER, find};
 
-pub const REMEDY: &str =
-    "allow that traffic; the page Firewalls in the manual has rules for firewalld, ufw and nftables";
+pub const REMEDY: &str = "allow that traffic; the page \"Configure a host firewall\" in the manual has rules for firewalld, ufw and nftables";
 /// The kernel's limit for the depth of jumps between chains.
 const DEPTH_MAX: usize = 16;
 /// Name prefixes of the chains that pod networks create.

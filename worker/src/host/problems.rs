@@ -29,7 +29,7 @@ pub struct Problem {
     pub severity: Severity,
     /// Describes the problem and its likely cause.
     pub message: String,
-    /// What the operator should do. Empty if the message already says so, or if waiting is enough.
+    /// The action that the operator should take. Empty if the message already says so, or if waiting is enough.
     pub remedy: String,
     /// The time since which the subject has had a problem without interruption, in RFC 3339 format.
     pub since: String,

@@ -28,7 +28,7 @@ use super::refresh::Refresh;
 use super::report::all_problems;
 use super::{Backup, Components, ConnectionStatus, Database, Datastore, Extended, Status, connection};
 
-/// The same mode as upstream's socket. Connecting needs write permission, which only the owner has.
+/// The socket has this mode in upstream k0s too. Connecting needs write permission, which only the owner has.
 const MODE: u32 = 0o755;
 /// Limit on concurrent clients. Further clients wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 16;

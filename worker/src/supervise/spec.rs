@@ -149,7 +149,7 @@ impl Default for StopPolicy {
     }
 }
 
-/// What happens to the processes that a component has started, when the component's main process ends.
+/// Decides whether the processes that a component has started keep running when the component's main process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Descendants {
     /// The descendants are killed before the component is started again or reported as stopped.

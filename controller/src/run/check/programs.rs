@@ -63,8 +63,8 @@ async fn objections_to_emulation(
     }
     let explained = |problem| {
         format!(
-            "{problem}. The components emulate Kubernetes 1.{minor} until all controllers have the new release, so add a setting \
-             of the new release only after the upgrade"
+            "{problem}. The components emulate Kubernetes 1.{minor} until all controllers have the new release, so remove the \
+             setting until the upgrade has finished"
         )
     };
     Some(problems.into_iter().map(explained).collect())

@@ -131,7 +131,7 @@ impl Part for OwnRelease {
         let installed =
             guard::announced(paths).ok_or("this k0s cannot restart itself".to_owned()).describe(&failure)?;
         machine::examine(paths, &installed).await.describe(&failure)?;
-        tracing::warn!("going back to {}, because {reason}", own.previous);
+        tracing::warn!("rolling back to {}, because {reason}", own.previous);
         machine::roll_back(paths, &installed, reason)
             .map_err(|error| with_causes(&error))
             .describe(&failure)?;
