@@ -32,8 +32,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::{Timestamp, Zoned};
+use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 pub use self::channel::Channels;
@@ -153,7 +154,7 @@ impl Part for Pilot {
 
     async fn act(&self, step: &Step) -> Result<(), Failure> {
         let outcome = self.carry_out(step).await;
-        self.reader.note_step();
+        self.reader.note_step(step);
         outcome
     }
 }
@@ -282,7 +283,7 @@ impl Pilot {
         }
         if !annotations.is_empty() {
             let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
-            version = api::merge(&self.plans, NAME, patch).await?.resource_version();
+            version = self.merge_metadata(patch).await?;
         }
         if object.status.as_ref() != Some(status) {
             api::merge_status(
@@ -304,10 +305,17 @@ impl Pilot {
     }
 
     async fn annotate(&self, name: &str, value: Option<&str>) -> kube::Result<()> {
-        api::optional(
-            api::merge(&self.plans, NAME, json!({"metadata": {"annotations": {name: value}}})).await,
-        )
-        .map(drop)
+        api::optional(self.merge_metadata(json!({"metadata": {"annotations": {name: value}}})).await)
+            .map(drop)
+    }
+
+    /// Returns the Plan's new version. The reply has only the metadata, because the status grows with the number of machines.
+    async fn merge_metadata(&self, patch: Value) -> kube::Result<Option<String>> {
+        Ok(self
+            .plans
+            .patch_metadata(NAME, &PatchParams::default(), &Patch::Merge(patch))
+            .await?
+            .resource_version())
     }
 
     /// Carries out `change`, and replaces the machine's upgrade request (signal). Writes no request if the machine has changed the

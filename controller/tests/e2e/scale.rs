@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use futures::FutureExt;
 use futures::future::join_all;
 use serde_json::json;
-use testkit::node::Cluster;
+use testkit::node::{Cluster, host};
 use testkit::process::run;
 use testkit::wait::{until, until_async};
 
@@ -23,6 +23,8 @@ use self::meter::Meter;
 use self::workers::Workers;
 use crate::reconciled::write;
 
+/// The address of the controller and of all kubelets. The API server refuses to probe a kubelet on loopback.
+const ADDRESS: &str = "10.0.0.1";
 /// The number of workers that are on trial at once, alone and in the Plan.
 const CONCURRENT: usize = 10;
 /// A Plan is measured until this many workers are upgraded, because a whole Plan of 5,000 workers would take hours.
@@ -43,6 +45,9 @@ struct Bench<'a> {
 #[test]
 fn the_controller_reads_little_for_each_worker_and_its_restart_continues_a_plan() {
     const WORKERS: usize = 30;
+    if !host::is_possible("the_controller_reads_little_for_each_worker_and_its_restart_continues_a_plan") {
+        return;
+    }
     let costs = measure(WORKERS);
     assert!(costs.of("join").reads_of("nodes") <= 6.0 * WORKERS as f64, "{costs:#?}");
     let waiting = costs.of("waiting Plan");
@@ -60,6 +65,7 @@ impl Costs {
 
 /// Runs each activity once with this many workers.
 pub fn measure(size: usize) -> Costs {
+    enter_own_network();
     let metrics_port = testkit::ports::free_address().port();
     let cluster = start(metrics_port);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -76,12 +82,27 @@ pub fn measure(size: usize) -> Costs {
     })
 }
 
+/// Moves this thread, and the processes that it starts, into a new network namespace that has [`ADDRESS`].
+fn enter_own_network() {
+    // SAFETY: the call takes no pointers, and changes only the network of this thread.
+    assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "this test needs root");
+    let script = format!(
+        "ip link set lo up; ip link add eth0 type bridge; ip link set eth0 up; ip address add {ADDRESS}/24 dev eth0; ip route add default dev eth0"
+    );
+    run(Command::new("sh").args(["-ec", &script]));
+}
+
 /// Starts a controller without the node lifecycle controller and the scheduler, so the simulated nodes need not renew leases.
 fn start(metrics_port: u16) -> Cluster {
     let mut cluster = Cluster::new();
     let config = fs::read_to_string(cluster.config())
         .unwrap()
-        .replace("api: {", "api: {extraArgs: {disable-admission-plugins: TaintNodesByCondition}, ")
+        .replace(
+            "api: {",
+            &format!(
+                "api: {{address: {ADDRESS}, extraArgs: {{disable-admission-plugins: TaintNodesByCondition}}, "
+            ),
+        )
         .replace(
             "Manager: {extraArgs: {",
             "Manager: {extraArgs: {controllers: '*,-nodelifecycle,-ttl', kube-api-qps: '200', ",
@@ -153,14 +174,13 @@ impl Bench<'_> {
     }
 
     async fn begin_plan(&mut self, release: &str) {
-        let check = async {
-            self.apply_plan(release);
-            self.await_all("signalled", CONCURRENT).await;
-            self.meter.await_rounds("autopilot", 3).await;
-        };
-        self.note("start of a Plan", self.meter.cost(self.size, check).await);
+        self.apply_plan(release);
+        self.await_all("signalled", CONCURRENT).await;
+        self.meter.await_rounds("autopilot", 3).await;
         self.note("waiting Plan", self.meter.cost(self.size, self.meter.await_rounds("autopilot", 3)).await);
+        // Before the first restart, all workers download the release, and the controller checks all nodes.
         self.workers.answers.send_replace(true);
+        self.note("start of a Plan", self.meter.cost(self.size, self.await_all("restarted", 1)).await);
         let measured = UPGRADES_MEASURED_MAX.min(self.size / 3);
         self.note("Plan", self.meter.cost(measured, self.await_all("upgraded", measured)).await);
     }

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{ObjectMeta, PartialObjectMeta};
 use kube::{Api, Client, ResourceExt};
 
+use super::facts::{Change, Step};
 use super::origin::Origin;
 use super::targets::{self, Discovered};
 use crate::cluster::context::{Context, SYSTEM};
@@ -31,6 +32,8 @@ pub struct Reader {
     controllers: Cache<Marks>,
     workers: Cache<Marks>,
     ended_steps: AtomicU64,
+    /// The number of ended steps that may have written the Plan or the rollout.
+    writes_to_stored: AtomicU64,
     stored: Kept<(u64, Vec<BTreeMap<String, String>>), Stored>,
     due: Kept<(u64, Cached), Vec<(Id, Marks)>>,
     of_newcomers: Kept<(String, Cached), BTreeMap<usize, Discovered>>,
@@ -93,6 +96,7 @@ impl Reader {
             workers: watches
                 .cache(cx.all(), all(), |node: PartialObjectMeta<Node>| Some(Marks::of(&node.metadata))),
             ended_steps: AtomicU64::new(0),
+            writes_to_stored: AtomicU64::new(0),
             stored: Kept::default(),
             due: Kept::default(),
             of_newcomers: Kept::default(),
@@ -100,8 +104,12 @@ impl Reader {
     }
 
     /// Makes the next round read from the API, because the caches may lack the step's writes.
-    pub fn note_step(&self) {
+    pub fn note_step(&self, step: &Step) {
         self.ended_steps.fetch_add(1, Ordering::Relaxed);
+        // Opening an upgrade request (signal) writes only to its machine.
+        if !matches!(step, Step::Machine(Change::Open, ..)) {
+            self.writes_to_stored.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     pub async fn stored(&self) -> Result<Stored, Failure> {
@@ -116,7 +124,7 @@ impl Reader {
             }
             Ok(Stored { object, rollout, update_config })
         };
-        self.stored.get((self.ended_steps.load(Ordering::Relaxed), versions), read).await
+        self.stored.get((self.writes_to_stored.load(Ordering::Relaxed), versions), read).await
     }
 
     /// Returns the machines that `selection` selects, and each machine in `due` that exists. The latter are read from the API.

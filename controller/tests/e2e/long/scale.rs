@@ -9,7 +9,8 @@ fn the_reads_for_each_worker_do_not_grow_with_the_cluster() {
     println!("{}", Cost::HEADING);
     let [small, large] = [small, large].map(|size| {
         let costs = measure(size.parse().unwrap());
-        ["join", "rotation", "Plan"].map(|activity| costs.of(activity).reads_for_each_worker())
+        ["join", "rotation", "start of a Plan", "Plan"]
+            .map(|activity| costs.of(activity).reads_for_each_worker())
     });
     // Allow one extra read per worker, because the factor of 1.5 alone is too strict for activities that need almost no reads.
     assert!(small.iter().zip(large).all(|(small, large)| large <= 1.5 * small + 1.0), "{small:?} {large:?}");

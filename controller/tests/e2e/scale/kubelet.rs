@@ -24,13 +24,13 @@ const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Three WebSocket frames: one byte on the channel of standard output, the exit status on its own channel, and the end.
 const RESULT_OF_COMMAND: &[u8] = b"\x82\x02\x01v\x82\x15\x03{\"status\":\"Success\"}\x88\x00";
 
-/// Starts the server, and returns its port. It borrows the API server's certificate, which is valid for 127.0.0.1.
+/// Starts the server, and returns its port. It borrows the API server's certificate, which has the same address.
 pub async fn start(pki: &Path) -> u16 {
     let certificate = CertificateDer::from_pem_file(pki.join("server.crt")).unwrap();
     let key = PrivateKeyDer::from_pem_file(pki.join("server.key")).unwrap();
     let tls = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(vec![certificate], key);
     let acceptor = TlsAcceptor::from(Arc::new(tls.unwrap()));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind((super::ADDRESS, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         loop {

@@ -121,7 +121,8 @@ impl Workers {
                 },
                 "status": {
                     "conditions": [{"type": "Ready", "status": "True"}],
-                    "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
+                    // k0s would report an internal address that several nodes share.
+                    "addresses": [{"type": "ExternalIP", "address": super::ADDRESS}],
                     "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_port}},
                     "declaredFeatures": ["ExtendWebSocketsToKubelet"],
                     "images": Vec::from_iter((0..25).map(image)),
@@ -178,6 +179,7 @@ impl Workers {
         let (phase, mut metadata) = match signal["status"]["status"].as_str() {
             None => ("Cordoning", json!({"annotations": {}})),
             Some("ApplyingUpdate") => {
+                self.reach("restarted", &node.name_any());
                 let request = json!({"number": 1}).to_string();
                 (
                     "Restart",
