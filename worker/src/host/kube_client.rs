@@ -40,6 +40,7 @@ static REQUESTS: AtomicU64 = AtomicU64::new(0);
 static RECEIVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// The traffic of this process's long-running clients since its start, for the metrics.
+#[non_exhaustive]
 pub struct Traffic {
     pub requests: u64,
     /// The size of the replies' bodies, including the events of watches.
