@@ -73,10 +73,12 @@ fn one_place_downloads() {
     // The S3 library makes the requests to a bucket.
     let bucket = "controller/src/backup/target/bucket.rs";
     check(&["https::client("], download, &[bucket]);
+    // This client carries only a node's requests to the Kubernetes API.
+    let of_node = "worker/src/host/kube_client/shared_connection.rs";
     check(
         &["reqwest::Client", "reqwest::get", "Client::builder"],
         "controller/src/os/https/client.rs",
-        &[bucket],
+        &[bucket, of_node],
     );
     check(&["client::conn::"], "worker/src/host/http.rs", &[]);
 }

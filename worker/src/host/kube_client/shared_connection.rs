@@ -60,7 +60,7 @@ pub(super) fn transport(config: &Config) -> kube::Result<Arc<Transport>> {
 
 fn new_transport(config: &Config) -> kube::Result<Transport> {
     // kube needs a default provider. The call fails if the process has one already.
-    rustls::crypto::aws_lc_rs::default_provider().install_default().ok();
+    tls_setup::provider().install_default().ok();
     let mut tls = config.rustls_client_config()?;
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let server_name: Arc<dyn ResolveServerName + Send + Sync> = match config.tls_server_name.clone() {
@@ -101,7 +101,7 @@ mod tests {
     /// Starts a server whose replies never end, like watches. Returns the settings of a client, and the number of connections.
     async fn server_of_watches() -> (Config, Arc<AtomicUsize>) {
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        rustls::crypto::aws_lc_rs::default_provider().install_default().ok();
+        tls_setup::provider().install_default().ok();
         let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).unwrap();
         let tls = rustls::ServerConfig::builder().with_no_client_auth();
         let mut tls = tls.with_single_cert(vec![own.cert.der().clone()], key).unwrap();
