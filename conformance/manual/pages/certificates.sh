@@ -102,7 +102,7 @@ miss_a_rotation() {
     discard_all
     start_three_controllers "$ONLY_API"
     power_off controller-3
-    here 'k0s certificate rotate --ca; k0s certificate drop-old' >/dev/null
+    here 'k0s certificate rotate --ca; k0s certificate drop-old --ignore=controllers' >/dev/null
     power_on controller-3
     eventually at controller-3 "k0s status | grep 'has dropped the key'"
 }
